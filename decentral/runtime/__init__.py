@@ -26,4 +26,5 @@ steps                   step_checks, meetings, statistics, timeline, events
 the averaged model      averaged_model, matched_models, token_recovery
 saved and sent state    state_serialization/, method_state, handover, pooling, atomic_write, bitwise_equality
 slow nodes on purpose   stragglers, cpu_share
+errors in threads       vital_threads
 """

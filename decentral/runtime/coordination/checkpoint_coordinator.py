@@ -96,7 +96,7 @@ class CheckpointCoordinator(Stop):
                 raise LostNeighborError(
                     f"node {self._tree.node} timed out waiting for node 0 to choose the round of a checkpoint"
                 )
-            if isinstance(self._failure, OSError):
+            if self._failure is not None and not isinstance(self._failure, DecentralError):
                 raise self._failure
             self._round = step
             return step in self._agreed
@@ -154,7 +154,7 @@ class CheckpointCoordinator(Stop):
                     self._handle_decision(None, CheckpointRequest.NOTHING)
                 else:
                     self._handle(message)
-            except (DecentralError, OSError) as error:
+            except Exception as error:  # noqa: BLE001  the node's own thread raises it
                 self._fail(error, self._tree.node)
 
     def _handle(self, message: list[Any]) -> None:

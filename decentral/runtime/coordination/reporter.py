@@ -25,6 +25,7 @@ from decentral.runtime.coordination.waits import LongWaits
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import SilentStoreError
+from decentral.runtime.vital_threads import make_vital
 
 REPORT_EVERY_S = 1.0
 STEP_PAUSE_S = 2e-3
@@ -96,7 +97,7 @@ class Reporter:
         self._counting = Lock()  # held while the job's step is updated
         self._has_news = Event()
         self._is_closed = Event()
-        self._thread = Thread(target=self._run, name="decentral reporter", daemon=True)
+        self._thread = Thread(target=make_vital(self._run), name="decentral reporter", daemon=True)
 
     def start(self) -> None:
         """Start the reporter's thread, unless it has been started before."""

@@ -64,8 +64,8 @@ class GradientAverager:
                 sent = gradients.to(dtype).div_(self._ranks)
                 self._group.all_reduce(sent, self._allow_s(sent))
                 gradients.copy_(sent)
-        except BrokenLinkError as error:
-            self.failure = error
+        except Exception as error:  # noqa: BLE001  the future raises it in the thread that trains
+            self.failure = BrokenLinkError.of_thread(error)
         finally:
             future.set_result(gradients)
 

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import Arrival, Message, Poll, Receive
-from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.messaging.channel import Channel
 from decentral.runtime.transport.messaging.messages import NodeMessages
 from decentral.runtime.transport.messaging.pushes import Pushes
@@ -71,7 +70,7 @@ class TerminationDetector:
         self.over = Event()  # set at the end of the run, or if the gather of counts failed
         self.changed_at = perf_counter()  # when this node's counts were last seen to change
         self._last_counts: MessageCounts | None = None
-        self._error: BrokenLinkError | None = None
+        self._error: Exception | None = None
         self._gather = gather
         self._counts = counts
         self._wake = wake
@@ -87,7 +86,7 @@ class TerminationDetector:
                 sleep(COUNT_INTERVAL_S)
                 previous = totals
                 totals = self._gather_totals(self._timeout_s)
-        except BrokenLinkError as error:
+        except Exception as error:  # noqa: BLE001  `check` raises it
             self._error = error
         finally:
             self.over.set()
@@ -102,7 +101,7 @@ class TerminationDetector:
         return MessageCounts(*map(int, totals.tolist()))
 
     def check(self, _timeout_s: float) -> None:
-        """Raise BrokenLinkError if the detection has failed because another node is gone or took too long."""
+        """Raise the error of the detection, if any: BrokenLinkError if another node is gone or took too long."""
         if self._error is not None:
             raise self._error
 

@@ -35,8 +35,8 @@ Receive = Callable[["ControlLink", list[Any], Tensor], None]
 class ControlLink:
     """One end of a control link. A message is a list of fields that JSON can write, and a tensor of data.
 
-    An error of the function that handles messages ends the link at both ends. It is raised in the reading thread, so
-    Python prints its traceback.
+    An error in one of its threads, also of the function that handles messages, ends the link at both ends. It is raised
+    in that thread, so Python prints its traceback.
 
     Attributes:
         has_ended: set once the link has ended, and all messages of the neighbor are handled.
@@ -70,6 +70,17 @@ class ControlLink:
             thread.join(1.0)
 
     def _write(self) -> None:
+        try:
+            self._send_queued()
+        except Exception as error:
+            self.link.close()  # the reading threads at both ends then report the end
+            error.add_note(self._describe_end())
+            raise
+
+    def _describe_end(self) -> str:
+        return f"This error ends the control link to node {self.neighbor}, and any heartbeats over it."
+
+    def _send_queued(self) -> None:
         frame_pool = get_frame_pool(self.link)
         with suppress(BrokenLinkError):  # the reading thread finds the link broken too, and reports its end
             while True:
@@ -94,7 +105,7 @@ class ControlLink:
             while (message := self._receive_message()) is not None:
                 receive(self, *message)
         except Exception as error:
-            error.add_note(f"This error ends the control link to node {self.neighbor}, and any heartbeats over it.")
+            error.add_note(self._describe_end())
             raise
         finally:
             self._end(receive)

@@ -19,6 +19,15 @@ _FAILURE_WORDS = {
 class BrokenLinkError(Exception):
     """A link failed; the message says how, in a few words."""
 
+    @staticmethod
+    def of_thread(error: Exception) -> "BrokenLinkError":
+        """Return the error with which a link fails after any error of a thread that serves it."""
+        if isinstance(error, BrokenLinkError):
+            return error
+        broken = BrokenLinkError(f"this rank's thread for the link failed with {type(error).__name__}: {error}")
+        broken.__cause__ = error
+        return broken
+
 
 class ExcludedRankError(BrokenLinkError):
     """The others go on without this rank, although it runs."""

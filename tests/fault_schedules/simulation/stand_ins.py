@@ -21,6 +21,7 @@ from decentral.runtime.survival import building, node  # noqa: F401  the same ho
 from decentral.runtime.transport import state_offer
 from decentral.runtime.transport.links import CLOSED, BrokenLinkError
 from decentral.runtime.transport.messaging import channel, exchanges, messages, pushes, responses
+from decentral.runtime.vital_threads import make_vital
 from tests.fault_schedules.simulation import effects, threads
 from tests.fault_schedules.simulation.rank import Builder, Rank
 
@@ -61,6 +62,7 @@ _STAND_INS: dict[Any, Any] = {
     state_offer.fetch_state: _fetch_state,
     building.SurvivalBuilder: Builder,
     weakref.finalize: lambda *_: SimpleNamespace(),  # its registry would keep the whole network alive
+    make_vital: lambda work: work,  # the schedule reports the error
     return_freed_memory: lambda: None,  # takes longer than the rest of `wrap`
 }
 """What takes the place of each class and function, under whatever name a module of `_PACKAGES` has imported it."""

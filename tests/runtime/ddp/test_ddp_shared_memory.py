@@ -1,6 +1,7 @@
 """DDP's gradients over shared memory, from ranks as threads; `tests/cli/test_ddp_options.py` has real processes."""
 
 from dataclasses import dataclass
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -76,3 +77,17 @@ def test_a_lost_rank_fails_all_buckets_and_is_remembered() -> None:
 
 def test_over_gloo_ddp_averages_itself() -> None:
     assert on_ranks(2, lambda world: world.prepare_groups(0).build_gradient_group(), wire="gloo") == [None, None]
+
+
+def test_any_error_of_the_thread_reaches_the_backward_pass() -> None:
+    """Only a broken link did. After another error, the rank stepped with its own gradient."""
+
+    def work(world: World) -> None:
+        averager = build_averager(world)
+        with patch.object(averager._group, "average", side_effect=MemoryError("no room")):
+            future = averager.build_hook()(None, Bucket(torch.ones(3)))
+            with pytest.raises(RuntimeError, match="MemoryError: no room"):
+                future.wait()
+        averager.close()
+
+    on_ranks(2, work, wire="shared-memory")

@@ -1,4 +1,4 @@
-"""The reporter's thread ends quietly with its store, and with no other error."""
+"""The reporter's thread ends quietly with its store. Any other error ends the process."""
 
 import threading
 from queue import Queue
@@ -6,6 +6,7 @@ from queue import Queue
 import pytest
 from torch.distributed import DistNetworkError, HashStore
 
+from decentral.runtime import vital_threads
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports
 
@@ -15,7 +16,7 @@ def test_only_a_lost_store_is_passed_over(error: Exception, is_shown: bool, monk
     """The thread took any RuntimeError, such as torch's for a wrong shape, for a lost store, and fell silent."""
     shown: list[BaseException | None] = []
     failed_threads: Queue[threading.Thread] = Queue()
-    monkeypatch.setattr(threading, "excepthook", lambda uncaught: shown.append(uncaught.exc_value))
+    monkeypatch.setattr(vital_threads, "_end_process", shown.append)
 
     def fail() -> None:
         failed_threads.put(threading.current_thread())

@@ -18,6 +18,7 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
+from decentral.runtime.vital_threads import make_vital
 
 _CONTACT_KEY = "script store"
 _CHUNK_BYTES = 1 << 16
@@ -39,6 +40,7 @@ class ScriptStore:
         self._job_store = job_store
         self._calls = calls
         self._listener: socket.socket | None = None
+        self._is_closed = False
         if is_first:
             self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
             self.port: int = self._server.port
@@ -47,7 +49,7 @@ class ScriptStore:
         else:
             self._listener = close_in_forks(socket.create_server((LOOPBACK, 0)))
             self.port = self._listener.getsockname()[1]
-            Thread(target=self._accept, args=(self._listener,), name="script store", daemon=True).start()
+            Thread(target=make_vital(self._accept), args=(self._listener,), name="script store", daemon=True).start()
 
     def _take_call(self, call: Call) -> None:
         Thread(target=self._connect_to_store, args=call.ends, name="script store", daemon=True).start()
@@ -57,9 +59,14 @@ class ScriptStore:
             _forward(connection, end)
 
     def _accept(self, listener: socket.socket) -> None:
-        with listener, suppress(OSError):
+        with listener:
             while True:
-                connection = close_in_forks(listener.accept()[0])
+                try:
+                    connection = close_in_forks(listener.accept()[0])
+                except OSError:
+                    if self._is_closed:
+                        return
+                    raise
                 Thread(target=self._call_first_host, args=(connection,), name="script store", daemon=True).start()
 
     def _call_first_host(self, connection: socket.socket) -> None:
@@ -70,6 +77,7 @@ class ScriptStore:
 
     def close(self) -> None:
         """Stop listening."""
+        self._is_closed = True
         if self._listener is not None:
             with suppress(OSError):
                 self._listener.shutdown(socket.SHUT_RDWR)

@@ -24,6 +24,7 @@ from decentral.runtime.transport.store.replica import Merge
 from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedStore
 from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd, fill_buffer
+from decentral.runtime.vital_threads import make_vital
 
 _SIZE = Struct("<I")  # the length of the JSON that follows it in a message
 _MAX_FILES = 64  # file descriptors in one message
@@ -103,7 +104,7 @@ class RankServer:
             socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
         )
         self._is_closed = False
-        self._acceptor = Thread(target=self._accept, name="rank server", daemon=True)
+        self._acceptor = Thread(target=make_vital(self._accept), name="rank server", daemon=True)
         self._acceptor.start()
 
     def _accept(self) -> None:
@@ -265,5 +266,5 @@ class SupervisorClient:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
-        Thread(target=take_calls, name="decentral line", daemon=True).start()
+        Thread(target=make_vital(take_calls), name="decentral line", daemon=True).start()
         return Line(Contact.from_text(contact), close)

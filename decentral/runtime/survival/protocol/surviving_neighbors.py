@@ -26,6 +26,7 @@ from decentral.runtime.transport.frames import FrameError, RunInfo
 from decentral.runtime.transport.links import FOR_EVER_S, Finish, Link
 from decentral.runtime.transport.neighbors import ExchangeId, Neighbors, Operation
 from decentral.runtime.transport.payload_checks import check_values
+from decentral.runtime.vital_threads import make_vital
 
 
 class SurvivingNeighbors(Neighbors):
@@ -59,7 +60,7 @@ class SurvivingNeighbors(Neighbors):
         self._membership.on_proposal = self.agreement.receive
         self._max_magnitude = transport.max_magnitude
         self._is_closing = Event()
-        self._heartbeat_thread = Thread(target=self._tick, name="heartbeat", daemon=True)
+        self._heartbeat_thread = Thread(target=make_vital(self._tick), name="heartbeat", daemon=True)
         self._heartbeat_thread.start()
 
     @property

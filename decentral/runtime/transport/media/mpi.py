@@ -5,9 +5,10 @@ are identified by their address. MPI moves messages only during its calls, so th
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from threading import Lock
 from typing import Any, NamedTuple
 
 import torch
@@ -16,12 +17,20 @@ from torch import Tensor
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.frames import HEADER_BYTES, Header
 from decentral.runtime.transport.groups.collectives import WorldGroup
-from decentral.runtime.transport.links import LONG_FRAME_BYTES, BrokenLinkError, Finish, Link, Wait, count_posted
+from decentral.runtime.transport.links import (
+    CLOSED,
+    LONG_FRAME_BYTES,
+    BrokenLinkError,
+    Finish,
+    Link,
+    Wait,
+    count_posted,
+)
 from decentral.runtime.transport.media.mpi_context import MOST_COUNT, MPIContext, describe_bytes, load_mpi
 from decentral.runtime.transport.media.mpi_windows import Window
 
-_UNSENT: list["MPILink"] = []
-"""Closed links with unfinished sends. They are kept for ever, since MPI may still read their frames."""
+_UNSENT: list[tuple[Any, ...]] = []
+"""The requests of closed links with unfinished sends. They are kept for ever, since MPI may still read their frames."""
 TAG_STRIDE = 1 << 12
 """Distance between the tags of one run. A run has one tag for each size of its receives."""
 
@@ -105,6 +114,9 @@ class MPILink(Link):
         self._last_started = 0  # exchanges are counted from 1
         self._last_finished = 0
         self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
+        # A lane of trees closes the links of the other lanes, and MPI forbids that two threads use one request.
+        self._using_requests = Lock()
+        self._is_closing = False
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         sends = []
@@ -164,16 +176,27 @@ class MPILink(Link):
         return self._begin_aside(self._context.comm.Irecv, numbers)
 
     def _begin_aside(self, begin: Callable[..., Any], numbers: Tensor) -> Wait:
-        with self._context.translate_errors():
+        with self._use_requests(), self._context.translate_errors():
             request = begin(describe_bytes(numbers), self._neighbor, self._tag)
-        self._single_sends = [*filter(None, self._single_sends), request]  # it keeps the tensor's memory
-        self._last_started += 1
+            self._single_sends = [*filter(None, self._single_sends), request]  # it keeps the tensor's memory
+            self._last_started += 1
         return partial(self._finish_aside, request)
 
     def _finish_aside(self, request: Any, timeout_s: float) -> None:
         # Both ends count the same transfers. A neighbor that has closed with fewer will not complete this one.
-        self._context.wait([request], timeout_s, lambda: self._notices.is_dropped(self._last_started))
-        self._last_finished += 1
+        with self._use_requests():
+            self._context.wait(
+                [request], timeout_s, lambda: self._is_closing or self._notices.is_dropped(self._last_started)
+            )
+            self._last_finished += 1
+
+    @contextmanager
+    def _use_requests(self) -> Iterator[None]:
+        """Keep `close` waiting within the context; raise BrokenLinkError if it has been called."""
+        with self._using_requests:
+            if self._is_closing:
+                raise BrokenLinkError(CLOSED)
+            yield
 
     @property
     def supports_pushes(self) -> bool:
@@ -260,15 +283,20 @@ class MPILink(Link):
             self._ahead.append(self._receive_frame(self._incoming.nbytes))
 
     def close(self) -> None:
-        with suppress(BrokenLinkError), self._context.translate_errors():  # the neighbor may be gone
+        self._is_closing = True  # which ends the wait of a lane
+        # The neighbor may be gone.
+        with self._using_requests, suppress(BrokenLinkError), self._context.translate_errors():
             for address in self._active:
                 for request in self._receives[address].requests:
                     request.Cancel()
                     request.Wait()
             sends = *self._sends.values(), *self._polled_sends.values(), *self._single_sends
             if not all(request.Test() for request in sends):
-                _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
+                _UNSENT.append(sends)  # MPI may still read these frames, if a neighbor ended before it received them
             self._notices.close(self._last_finished)
+        self._sends.clear()
+        self._polled_sends.clear()
+        self._single_sends.clear()
         self._receives.clear()
         self._active.clear()  # a link may be closed twice
 

@@ -135,10 +135,18 @@ class Channel:
         for connection in self.connections.values():
             self._start_reader(connection)
 
-    def start_thread(self, name: str, work: Callable[[], None]) -> Thread:
-        """Start a thread for which `join` waits."""
+    def start_thread(self, name: str, work: Callable[[], None], connection: Connection | None = None) -> Thread:
+        """Start a thread for which `join` waits. An error in it fails the connection that it serves, or else all."""
+
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:  # noqa: BLE001  the node's own thread raises it, as the link's fault
+                for served in self.connections.values() if connection is None else [connection]:
+                    self.fail(served, BrokenLinkError.of_thread(error))
+
         assert self._receiver is not None
-        thread = Thread(target=work, name=f"{self._receiver.name}-{self.neighbors.run.node}-{name}", daemon=True)
+        thread = Thread(target=run, name=f"{self._receiver.name}-{self.neighbors.run.node}-{name}", daemon=True)
         thread.start()
         self._threads = [*filter(Thread.is_alive, self._threads), thread]
         return thread
@@ -153,7 +161,7 @@ class Channel:
         if self._receiver.depth:
             connection.link.deepen(self.size, self._receiver.depth)
         if not connection.link.needs_polling:
-            self.start_thread(f"from-{connection.neighbor}", read)
+            self.start_thread(f"from-{connection.neighbor}", read, connection)
 
     def poll(self) -> bool:
         """Poll each link that has no reader once; return whether a frame has arrived or a link has broken."""
@@ -269,6 +277,12 @@ class Channel:
         return monotonic() + (
             self.extend_timeout_s(self.neighbors.run.timeout_s) if graceful else FAILED_CLOSE_TIMEOUT_S
         )
+
+    def release(self) -> None:
+        """Drop the examples of payloads and the views of frames, once the links are closed."""
+        self._receiver = Receiver("closed", {}, deliver=lambda _: None, end=lambda _: None)
+        for connection in self.connections.values():
+            connection.views.clear()
 
     def join(self, deadline: float) -> None:
         """Wait until all threads have ended, or the deadline, a time of `monotonic`, has passed."""

@@ -7,7 +7,7 @@ So a neighbor that accepts nothing delays no other, and has at most one frame in
 
 from collections.abc import Iterable
 from queue import SimpleQueue
-from threading import Event, Lock, Thread
+from threading import Event, Lock
 from time import monotonic, sleep
 
 from decentral.interface.peer import Payload
@@ -62,7 +62,7 @@ class LatestValueOutbox:
         self.sent_bytes = 0
         self.is_done = False
         if not connection.link.needs_polling:
-            channel.start_thread(f"to-{connection.neighbor}", self._send_all)
+            channel.start_thread(f"to-{connection.neighbor}", self._send_all, connection)
 
     def replace(self, frame: RefCountedFrame) -> None:
         """Put a frame into the slot to be sent; an unsent frame that is still there is dropped."""
@@ -164,8 +164,7 @@ class PollingThread:
         self._outboxes = list(outboxes)
         self._max_pause_s = max_pause_s
         self._is_over = Event()
-        self._thread = Thread(target=self._poll_links, name=f"pushes-{channel.neighbors.run.node}", daemon=True)
-        self._thread.start()
+        self._thread = channel.start_thread("polling", self._poll_links)
 
     def _poll_links(self) -> None:
         pause_s = POLL_INTERVALS_S[0]
