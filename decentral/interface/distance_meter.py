@@ -8,7 +8,7 @@ An exchange only copies a fixed sample of every parameter tensor (`weight_sample
 asks. The sample of a small model is the whole model.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import sqrt
@@ -113,14 +113,7 @@ class DistanceMeter:
         """Do as `record_part`, for a change of which only the norm and the length are known."""
         if self._x is not None and share > 0:
             self._parts[part] = norm, share, length
-            self._compute = self._join_parts
-
-    def _join_parts(self) -> float:
-        assert self._x is not None
-        parts = [*self._parts.values()]
-        squares = sum((float(norm) / share) ** 2 for norm, share, _ in parts)
-        size = sum(size for *_, size in parts)
-        return sqrt(squares * len(self._x) / size)
+            self._compute = partial(_join_parts, self._parts, len(self._x))  # a method would keep the model in a cycle
 
     def read(self) -> float:
         """Return the distance; UNKNOWN before the first. On a GPU it is the last one that has reached the host."""
@@ -162,3 +155,11 @@ def _add_up(terms: Terms) -> Tensor:
 
 def _widen(vector: Tensor) -> Tensor:
     return vector.to(torch.float64 if vector.is_cpu else torch.promote_types(vector.dtype, torch.float32))
+
+
+def _join_parts(by_fragment: Mapping[int, tuple[Tensor | float, float, int]], length: int) -> float:
+    """Return the distance of a model of `length` elements, given the norm, share and length of some fragments."""
+    parts = [*by_fragment.values()]
+    squares = sum((float(norm) / share) ** 2 for norm, share, _ in parts)
+    size = sum(size for *_, size in parts)
+    return sqrt(squares * length / size)

@@ -305,6 +305,21 @@ class Node:
         self.segment += 1
         self._must_resume = True
 
+    def release(self) -> None:
+        """Free all but the model and the local optimizer. No step may follow.
+
+        The peer and the hooks refer back to the node and its owner, so without this only the garbage collector could
+        free them.
+        """
+        self.state = State(self.x, self.state.local)
+        self.peer = Peer(self.peer.node, self.peer.nodes, self.peer.rows, self.peer.layout)
+        self.guard = NoGuard()
+        self.shared.clear()
+        self._reporting = NoReporting()
+        self._open_step = begin_step
+        self._perform = self._rank.answer
+        self._wait_hooks.clear()
+
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
         """Initialize the method's state anew from the present model; `keep` has values of fields that are to stay."""
         self.driver.finish_exchanges()

@@ -116,7 +116,8 @@ class Replica:
             copies = [1 if is_share else ranks.size // count_parts(parameter) for parameter in model.parameters]
             peer.compute_norm = NormOverParts(model.layout, copies, ranks, model.x.device)
         peer.pop_scaled_gradient = self._pop_clipped
-        self.local.gather = lambda numbers: driver.gather({peer.node: numbers})
+        number = peer.node  # since the peer refers to this object, which refers to the function
+        self.local.gather = lambda numbers: driver.gather({number: numbers})
         node = build_node(self.algorithm, model.x, peer, driver)
         if model.dtype != model.x.dtype and not self.algorithm.stepping_method.amplifies_rounding:
             node.register_effect_hook(RoundedMessages(model.x, model.dtype).answer)
@@ -420,6 +421,17 @@ class Replica:
         self.node.withdraw()
         self.model.point_at(self.model.x)
         self._end_reason = self._end_reason or why
+
+    def release(self) -> None:
+        """Free the method's state and all buffers, after `end`."""
+        self.node.release()
+        self.local.release()
+        self._gradients.clear()
+        self._state_at_begin.clear()
+        x = self.model.x
+        if not x._is_view() and not x.untyped_storage().resizable():  # mixing may have left it in shared memory
+            x.set_(x.clone())  # type: ignore[call-overload]
+            self.model.point_at(x.detach())  # another tensor, so that the views of its earlier places are dropped
 
     @property
     def has_ended(self) -> bool:

@@ -8,6 +8,7 @@ is the same on all ranks and keeps its links and its meetings apart from those o
 import gc
 import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -125,7 +126,6 @@ class Session:
         copies the initial model, and builds the replica, its watcher, and the optimizer that the script steps.
         """
         load_numba_despite_print()
-        self._close_abandoned()
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
         self.failures.check_wrap()
@@ -160,6 +160,7 @@ class Session:
             world, flat.x, flat.layout, experiment_digest=digest, run_index=run_number, sent_dtype=flat.dtype
         )
         try:
+            self._close_abandoned()
             # The parameters that the model's other wrapped optimizers train must not be overwritten.
             part = nn.ParameterList(flat.parameters) if siblings else model
             self._copy_first_model(driver, flat, optimizer, part, synchronize)
@@ -206,7 +207,6 @@ class Session:
     def link_neighbors(self, network: "Network", device: torch.device) -> "Neighbors":
         """Connect this rank to its neighbors in `network`, for tensors on `device`; see `decentral.neighbors`."""
         self.failures.check_neighbors()
-        self._close_abandoned()
         number = next(self._run_numbers)
         graph = network.topology
         digest = _digest(graph.fingerprint, network.compression.model_dump(), network.seed)
@@ -217,6 +217,7 @@ class Session:
             )
         with prefix_errors_with_key():
             driver = build_driver(self.world.with_device(device), graph, digest, number)
+        self._close_abandoned()
         from decentral.integrations.loop.neighbors import Neighbors
         from decentral.runtime.programs.peer import ProgramPeer
 
@@ -230,11 +231,21 @@ class Session:
 
         A hyperparameter search, which wraps a model for each trial, would otherwise run out of file descriptors. A
         model and its hooks refer to each other, so only the garbage collector can tell that nobody uses them.
+
+        Call this once all ranks have met for the next run. Before that, a slower rank may still use the old links.
         """
         if len(self._list_wrapped()) > 1:
-            gc.collect()
+            self._collect_dropped()
         while self._abandoned:
             self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
+
+    def _collect_dropped(self) -> None:
+        """Run the garbage collector, while the threads that answer messages do not keep their models alive."""
+        with ExitStack() as loans:
+            for wrapped in self._list_wrapped():
+                wrapped.loan = loans.enter_context(wrapped.driver.lend_responder())
+            del wrapped
+            gc.collect()
 
     def _list_watchers(self) -> dict[int, Watcher]:
         """Return the watcher of each model that still exists, by run number."""
@@ -326,6 +337,7 @@ class Session:
                 "last"
             )
             self.failures.close_model(wrapped, why)
+            wrapped.release()
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
         """Return the `WrappedModel` of an optimizer, or the first of a module; raise ConfigError if there is none."""

@@ -56,6 +56,7 @@ class WrappedModel:
     run_number: int
     lone: LoneParameters
     matching: "WeightMatching | None" = None  # as given to `wrap`
+    loan: object = None  # see `Session._collect_dropped`
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     has_left: bool = False  # whether the node ends before the job
     _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
@@ -210,6 +211,11 @@ class WrappedModel:
         self._checkpoint_hooks.remove()
         self.watcher.end(why)
         self.driver.close(graceful=is_graceful)
+
+    def release(self) -> None:
+        """Free the memory that `wrap` took, after `close`, although the script may still hold the wrapped optimizer."""
+        self.watcher.release()
+        del self.hooks, self._checkpoint_hooks  # they refer to this object
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""

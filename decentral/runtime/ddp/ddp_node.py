@@ -71,6 +71,11 @@ class DDPNode(Node):
         self.every = communication.every
         self._count_bytes = communication.count_bytes
 
+    def release(self) -> None:
+        super().release()
+        self.state = PlainState(self.x, self.state.local)
+        vars(self).pop("model", None)  # a node that trains alone has none
+
     @property
     def takes_step(self) -> bool:
         """Whether this round steps the optimizer; otherwise it keeps its gradients for a later one."""

@@ -172,6 +172,10 @@ class RankDriver(Driver):
         """Return a context within which no other thread changes the node's state."""
         return self._responses.hold()
 
+    def lend_responder(self) -> AbstractContextManager[object]:
+        """Return a context within which the driver does not keep the model alive; see `Responses.lend_responder`."""
+        return self._responses.lend_responder()
+
     @property
     def linked_nodes(self) -> tuple[int, ...]:
         """The nodes to which this node has a link, in ascending order."""
@@ -346,6 +350,9 @@ class RankDriver(Driver):
         self._say_goodbye()
         self._exchanges.close()
         self._collectives.close()
+        self._channel.release()
+        self._messages.release()
+        self._responses.release()
         if self.health is not None:
             self.health.reporter.close()
 

@@ -182,9 +182,11 @@ class RankCollectives:
             ) from error
 
     def close(self) -> None:
-        """Close the connections of all groups."""
+        """Close the connections of all groups, and free the memory of the results."""
         for group in [*self._groups.values(), self._world_group]:
             group.close()
+        self._sum_buffers.clear()
+        self._gathers = Gathers(self._run)
 
 
 def _choose_device(x: Tensor, group: ProcessGroup) -> torch.device | str:

@@ -51,6 +51,9 @@ class Channel:
     def update(self) -> None:
         """Do nothing, since the inbox follows the membership by itself."""
 
+    def release(self) -> None:
+        """Do nothing, since there are no frames."""
+
     def count_frames(self) -> tuple[int, int]:
         links = [link for link in self.process.list_links() if link.has_goodbye or not link.is_broken]
         return sum(link.sent_count for link in links), sum(link.read_count for link in links)
@@ -198,6 +201,8 @@ class NodeMessages(_Reader):
 
     def end_round(self) -> None:
         """Do nothing, since there are no frames to release."""
+
+    release = end_round
 
     def send(self, effect: Send) -> None:
         self._open()

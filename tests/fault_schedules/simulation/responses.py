@@ -140,3 +140,6 @@ class Responses:
             clock_s = self._clock_s + 1e-9  # so that rounding does not put it before the time to wake
             self.send(self.responder.respond(None, clock_s) if self.responder.wake_s <= clock_s else [])
             require(self.responder.wake_s > clock_s, "a responder wakes for ever at one time")
+
+    def release(self) -> None:
+        """Do nothing, since the schedule ends soon."""

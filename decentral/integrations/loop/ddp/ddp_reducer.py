@@ -350,6 +350,7 @@ class DDPReducer:
     def close(self) -> None:
         """Remove the hooks from the parameters, and close the group of the gradients."""
         self._watch.stop()
+        self._watch = GradientWatch(lambda: None)  # the old one would keep this object alive
         for handle in self._handles:
             handle.remove()
         if self._averager is not None:

@@ -110,6 +110,7 @@ class DDPWatcher(Watcher):
 
     def begin_late(self, action: str = "step") -> None:  # noqa: ARG002
         if self.replica.is_suspended or not self.replica.is_running:
+            self.replica.check_can_begin()
             self._reducer.stop_watching()
             self._check_and_begin(is_late=True)
 
@@ -211,3 +212,7 @@ class DDPWatcher(Watcher):
             self._is_closed = True
             self._reducer.close()
         super().end(why)
+
+    def release(self) -> None:
+        super().release()
+        del self._reducer  # with DDP's buckets

@@ -92,6 +92,11 @@ class UserOptimizer:
         assert layout is self.model.layout
         return self
 
+    def release(self) -> None:
+        """Free the buffers, after the last step."""
+        self._joined = None
+        self.given = None
+
     def list_rates(self) -> list[float]:
         """Return the distinct learning rates of the optimizer's groups, times the rate factor, in ascending order."""
         return sorted({*map(self._read_rate, self._optimizer.param_groups)})

@@ -329,6 +329,12 @@ class Watcher:
         self.gradients = GradientHooks()
         self.replica.end(why)
 
+    def release(self) -> None:
+        """Free what the rounds have used, after `end`. Later calls still raise the reason for the end."""
+        self.loads.is_in_loop = bool  # it referred to this object
+        self._resets = NoWatch()
+        self.replica.release()
+
     @contextmanager
     def _end_on_error(self, *passing: type[Exception]) -> Iterator[None]:
         """Let an error of the replica within the context end all rounds, unless its class is among `passing`."""

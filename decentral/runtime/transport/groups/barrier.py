@@ -131,3 +131,7 @@ class Barrier:
             with suppress(OSError):  # the other rank may be gone
                 connection.shutdown(socket.SHUT_RDWR)
             connection.close()
+        # Copies, so that the shared memory is unmapped although another thread may still look at these.
+        self._arrived = self._arrived.copy()
+        self._asleep = self._asleep.copy()
+        self._sizes = (self._sizes[0].copy(), self._sizes[1].copy())

@@ -162,7 +162,8 @@ class GlooLink(Link):
         return buffer[:size]
 
     def release_and_pause(self, frame: Tensor) -> None:
-        self._buffers.release(self._in_use.pop(frame.data_ptr()))
+        if (buffer := self._in_use.pop(frame.data_ptr(), None)) is not None:  # unless the link is closed
+            self._buffers.release(buffer)
 
     def release(self, frame: Tensor) -> None:
         self.release_and_pause(frame)
@@ -175,6 +176,8 @@ class GlooLink(Link):
         self._stop_watching()
         self._ahead.clear()  # a posted receive keeps the connection open
         self._outgrown.clear()
+        self._in_use.clear()
+        self._buffers.close()
         self._posted = deque()  # a new one, since a reader may be at the old one
 
 

@@ -401,4 +401,6 @@ class Exchanges:
         self._pinned_memory.close()
         self._neighbors.close()
         self._posted.clear()
+        self._sent.clear()
+        self._received_frames.clear()
         self._small_mixes.clear()

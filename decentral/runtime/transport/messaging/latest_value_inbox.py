@@ -116,3 +116,4 @@ class LatestValueInbox:
             for push in (self._in_use.pop(neighbor, None), slot.swap(None)):
                 if push is not None:
                     push.release()
+        self._free_sum_buffers.clear()

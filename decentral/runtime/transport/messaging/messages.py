@@ -278,3 +278,11 @@ class NodeMessages:
         while self.is_used and self._channel.polled and monotonic() < deadline:
             self._wait_for_next(deadline)
         self._channel.join(deadline)
+
+    def release(self) -> None:
+        """Drop all messages, once the links are closed."""
+        self._arrived = Queue()
+        self._kept.clear()
+        self._in_flight.clear()
+        self._current = None
+        self._kinds = MessageKinds(())

@@ -13,9 +13,11 @@ agrees there with what the responder was told.
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from math import inf
 from threading import TIMEOUT_MAX, Condition, Event, Lock
 from time import monotonic, sleep, thread_time
+from weakref import ref
 
 from decentral.compression.fusion.fused_pass import compile_in_background
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Respond, Responder
@@ -26,6 +28,14 @@ from decentral.runtime.transport.messaging.processor_budget import ProcessorBudg
 from decentral.runtime.transport.messaging.sent_frames import SentFrames
 from decentral.runtime.transport.messaging.uplink import Uplink
 from decentral.runtime.transport.neighbors import Operation
+
+
+@dataclass
+class _Loan:
+    """What `Responses` knows of the node's method, and through it of the model."""
+
+    responder: Responder | None
+    flush: Callable[[], None] | None
 
 
 class Responses:
@@ -113,6 +123,26 @@ class Responses:
         """Keep all other threads from calling the responder within the context; messages wait meanwhile."""
         with self._priority, self._changed:
             yield
+
+    @contextmanager
+    def lend_responder(self) -> Iterator[object]:
+        """Within the context, refer to the responder only through the yielded object, and let messages wait.
+
+        The threads would otherwise keep the model alive. If that object is collected, no message is answered any more.
+        """
+        with self.hold():
+            loans = [_Loan(self._responder, self._flush)]  # a list, so that this frame can let go of it
+            reference = ref(loans[0])
+            self._responder = None
+            self._flush = None
+            try:
+                yield loans.pop()
+            finally:
+                if (loan := reference()) is None:
+                    self._is_answering = False
+                else:
+                    self._responder = loan.responder
+                    self._flush = loan.flush
 
     def stop(self) -> None:
         """Keep all messages from the responder until the next `respond`; called by the node's own thread."""
@@ -308,3 +338,12 @@ class Responses:
             sending = [sent for sent in sending if not sent.is_empty]
             sleep(POLL_INTERVALS_S[0])
         self._channel.join(deadline)
+
+    def release(self) -> None:
+        """Drop the responder and all frames, once the links are closed."""
+        with self._changed:
+            self._responder = None
+            self._flush = None
+            self._kinds = MessageKinds(())
+            self._arrived.clear()
+            self._linked.clear()

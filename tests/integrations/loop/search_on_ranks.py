@@ -1,0 +1,111 @@
+"""A hyperparameter search with the garbage collector turned off. It fails if a trial leaves anything behind.
+
+Arguments: `unwrap` or `drop`, the transport, and the methods; by default all that `wrap` takes.
+"""
+
+import gc
+import os
+import sys
+import threading
+import warnings
+from pathlib import Path
+from time import monotonic, sleep
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import Tensor, nn
+
+import decentral
+from decentral.config.registry import METHODS
+from decentral.runtime.transport.messaging import small_vectors
+from tests.integrations.loop.registry_script import REFUSALS, choose_settings
+
+WIDTH = 96
+PATIENCE_S = 30
+
+
+def count_resources() -> dict[str, int]:
+    """Count open files, mappings of shared memory and threads."""
+    maps = Path("/proc/self/maps").read_text().count("memfd:decentral")
+    return {"files": len(os.listdir("/proc/self/fd")), "maps": maps, "threads": threading.active_count()}
+
+
+def list_large_tensors(but: nn.Module | None = None) -> list[tuple[int, ...]]:
+    """Return the shapes of all tensors above a quarter of the model, except for a model's weights and gradients."""
+    own = [tensor for parameter in ([] if but is None else but.parameters()) for tensor in (parameter, parameter.grad)]
+    addresses = {tensor.untyped_storage().data_ptr() for tensor in own if tensor is not None}
+    tensors = [each for each in gc.get_objects() if type(each) in (Tensor, nn.Parameter)]
+    large = [tensor for tensor in tensors if tensor.untyped_storage().nbytes() > WIDTH**2]
+    return [tuple(tensor.shape) for tensor in large if tensor.untyped_storage().data_ptr() not in addresses]
+
+
+def check_freed(at_first: dict[str, int], method: str, but: nn.Module | None = None) -> None:
+    """Fail if more is held than at first, or any large tensor except a model's. A thread may take a moment to end."""
+    deadline = monotonic() + PATIENCE_S
+    while list_large_tensors(but) or any(count > at_first[kind] for kind, count in count_resources().items()):
+        assert monotonic() < deadline, (method, list_large_tensors(but), at_first, count_resources())
+        sleep(0.01)
+
+
+def train(method: str, in_plain_loop: bool = False) -> tuple[nn.Module, Any]:
+    settings = choose_settings(method)
+    model = nn.Linear(WIDTH, WIDTH)
+    arguments = {"algorithm": settings["algorithm"], "topology": settings["topology"]}
+    model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.01), **arguments)
+
+    def compute_loss() -> Tensor:
+        optimizer.zero_grad()
+        loss: Tensor = model(torch.randn(2, WIDTH)).square().mean()
+        loss.backward()  # type: ignore[no-untyped-call]
+        return loss
+
+    for _ in range(3) if in_plain_loop else optimizer.steps(settings["rounds"]):
+        optimizer.step(compute_loss)
+    return model, optimizer
+
+
+def search_with_unwrap(methods: list[str]) -> None:
+    decentral.unwrap(train("dsgd")[0])  # the first run opens what the job keeps, such as its port
+    at_first = count_resources()
+    for method in methods:
+        model, optimizer = train(method)
+        decentral.unwrap(model)
+        check_freed(at_first, method, but=model)
+        reference = ref(model)
+        del model, optimizer
+        assert reference() is None, method
+        check_freed(at_first, method)
+
+
+def search_without_unwrap(methods: list[str]) -> None:
+    """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use."""
+    kept, optimizer = train("streaming")
+    decentral.unwrap(train("dsgd")[0])
+    at_first = count_resources()
+    gc.freeze()  # hides the tensors of the kept model
+    for method in methods:
+        references = [ref(train(method, in_plain_loop)[0]) for in_plain_loop in (False, method == "streaming")]
+        decentral.unwrap(train("dsgd")[0])
+        assert [reference() for reference in references] == [None, None], method
+        check_freed(at_first, method)
+    with torch.no_grad():
+        kept.weight.fill_(decentral.rank())
+    for _ in optimizer.steps(3):
+        kept(torch.zeros(WIDTH)).sum().backward()
+        optimizer.step()
+    decentral.unwrap(kept)
+    assert abs(kept.weight.mean() - (decentral.size() - 1) / 2) < 0.2
+
+
+if __name__ == "__main__":
+    ending, transport, *names = sys.argv[1:]
+    warnings.simplefilter("ignore")
+    small_vectors.SMALL_BYTES = 0  # so that the weights move in shared memory, as those of real models do
+    decentral.init(transport, timeout_s=120)
+    torch.optim.SGD([torch.zeros(1)]).step()  # the first optimizer imports modules, whose frames stay alive
+    gc.collect()
+    gc.freeze()  # so that the searches for tensors are short
+    gc.disable()
+    search = search_with_unwrap if ending == "unwrap" else search_without_unwrap
+    search(names or [name for name in METHODS if name not in REFUSALS])
