@@ -1,6 +1,6 @@
 """The sections `optimizer:` and `algorithm:`: the local optimizer of every node, and the method over the graph."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Union
+from typing import TYPE_CHECKING, Annotated, Any, Self, Union
 
 from pydantic import Discriminator, Field, Tag, field_validator
 
@@ -11,14 +11,18 @@ from decentral.config.registry import METHODS, MIXERS
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
 from decentral.synonyms import SHORT_OPTIMIZERS
 
+SGD_RATE = 0.1
+"""Default learning rate of SGD, since models hardly learn at torch's 0.001."""
+
 
 class Optimizer(OpenSection):
     """The local optimizer of every node: any PyTorch optimizer, by name or import path. Other keys are its options."""
 
     name: str = Field("torch.optim.SGD", pattern=r"^[A-Za-z_][\w.]*\.[A-Za-z_]\w*$")
     """Import path of a torch.optim.Optimizer, such as torch.optim.AdamW, or a short name, such as sgd, adamw, muon."""
-    lr: float = Field(0.1, gt=0)
-    """Learning rate."""
+    lr: float = Field(SGD_RATE, gt=0)
+    """Learning rate. The default 0.1 is that of SGD; every other optimizer has the default of its own class, such as
+    0.001 for adamw. Methods that take Adam's steps themselves have Adam's default."""
     schedule: LearningRate = Constant()
     """Learning-rate schedule: constant, step, inverse, cosine, linear or a file, with an optional warm-up."""
     batch_scaling: Annotated[BatchScaling, NameShorthand] | None = None
@@ -28,6 +32,14 @@ class Optimizer(OpenSection):
     @classmethod
     def _expand_short_name(cls, name: Any) -> Any:
         return SHORT_OPTIMIZERS.get(name, name) if isinstance(name, str) else name
+
+    @property
+    def has_given_rate(self) -> bool:
+        """Whether `lr` is given, and not a default."""
+        return "lr" in self.model_fields_set
+
+    def as_predating_checks(self) -> Self:
+        return self if self.has_given_rate else self.model_copy(update={"lr": SGD_RATE})
 
 
 CONTROL = "consensus-control"

@@ -1,9 +1,9 @@
 """The section of the whole experiment, and those of transport, checkpoints, tuning and compared methods."""
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, PrivateAttr, model_validator
+from pydantic import Field, PrivateAttr, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
@@ -250,6 +250,9 @@ class Experiment(Section):
     targets: Literal["classes", "numbers"] | None = None
     """Whether the targets of your own data are classes or numbers (regression). By default, integers and one-hot rows
     are classes, except that a table's integers are numbers if many of them occur only once, as prices do."""
+    test_may_have: list[Literal["training-samples", "untrained-classes"]] = Field([])
+    """What the test set of your own data has on purpose, and would otherwise be refused for: samples that are also
+    trained on, or classes that no training sample has."""
     workers: int = Field(0, ge=0, le=256)
     """Data loader processes per rank, if your own data function returns PyTorch datasets. Simulated nodes share
     them."""
@@ -324,6 +327,20 @@ class Experiment(Section):
     def folder(self) -> Path:
         """Folder in which relative paths start."""
         return self._folder
+
+    def as_predating_checks(self) -> Self:
+        sections = {key: getattr(self, key) for key in ("data", "optimizer", "topology", "clock")}
+        changes = {key: section.as_predating_checks() for key, section in sections.items() if section is not None}
+        if (emulate := self.transport.emulate) is not None:
+            changes["transport"] = self.transport.model_copy(update={"emulate": emulate.as_predating_checks()})
+        return super().as_predating_checks().model_copy(update=changes)
+
+    @model_serializer(mode="wrap")
+    def _record(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        # Later readers know a run of release 0.5 or earlier by the lack of this key, also after it has resumed.
+        return {
+            key: value for key, value in serialize(self).items() if key != "test_may_have" or not self.predates_checks
+        }
 
     def without_survival(self) -> "Experiment":
         """Return the experiment with `transport.survive` turned off."""

@@ -31,6 +31,7 @@ from decentral.config.data import NODE
 from decentral.config.document import Document, format_key_path
 from decentral.config.epochs import count_rounds, measure_epoch, replace_epochs
 from decentral.config.faults import Fault, extract_faults, to_config_error
+from decentral.config.resolved_methods import with_default_rates
 from decentral.config.shipped import list_shipped_experiments
 from decentral.config.values import Unquoted, format_value, one_line
 from decentral.errors import ConfigError, suggest_name
@@ -118,7 +119,7 @@ def _validate_tree(tree: dict[str, Any], document: Document, path: Path | None) 
     _set_paths(experiment, ())
     _offer_topology(experiment)
     experiment._folder = folder / (experiment.root or "")
-    return experiment
+    return with_default_rates(experiment)
 
 
 def _validate_with_optional_topology(tree: dict[str, Any]) -> Experiment:

@@ -1,15 +1,25 @@
 """The methods of an experiment with complete settings and labels: its own, those in `compare`, and the baselines."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from pkgutil import resolve_name
 from typing import Any
 
 from decentral.config import Algorithm, Experiment, Method, MethodSection, Optimizer, OwnCode, Section, Topology
+from decentral.config.algorithms import SGD_RATE
 from decentral.config.local_training import LocalTraining
 from decentral.config.participation import Participation
+from decentral.config.user_code import allow_imports
+from decentral.errors import DecentralError
 
 NO_PAPER = "(no paper)"
 """Ends the label of a combination that is not published."""
+
+FIND_DEFAULT_RATE = "decentral.experiment.training.optimizer:find_default_rate"
+"""The function that reads an optimizer's own default. It needs torch, so it is imported only if a file needs it."""
+
+ADAM_RATE = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +51,60 @@ class ResolvedMethod:
     @property
     def stepping_algorithm(self) -> Algorithm:
         """The section of the algorithm, or of the one within consensus control or robust aggregation."""
-        section = self.algorithm
-        while isinstance(inner := getattr(section, "of", None), MethodSection | OwnCode):
-            section = inner
-        return section
+        return _find_stepping_algorithm(self.algorithm)
 
     @property
     def has_own_adam(self) -> bool:
         """Whether the algorithm steps as Adam does, whatever the local optimizer."""
-        section = self.stepping_algorithm
-        is_adam = isinstance(section, MethodSection) and section.method.steps_like_adam
-        return is_adam or "adam" in (getattr(section, key, None) for key in ("step_by", "base"))
+        return _has_own_adam(self.algorithm)
+
+
+def _find_stepping_algorithm(section: Algorithm) -> Algorithm:
+    while isinstance(inner := getattr(section, "of", None), MethodSection | OwnCode):
+        section = inner
+    return section
+
+
+def _has_own_adam(algorithm: Algorithm) -> bool:
+    section = _find_stepping_algorithm(algorithm)
+    is_adam = isinstance(section, MethodSection) and section.method.steps_like_adam
+    return is_adam or "adam" in (getattr(section, key, None) for key in ("step_by", "base"))
+
+
+def with_default_rates(experiment: Experiment) -> Experiment:
+    """Return the experiment with the default learning rate in each `optimizer` that gives none."""
+
+    def complete(entry: Method) -> Method:
+        if entry.optimizer is None:
+            return entry
+        return entry.model_copy(update={"optimizer": _resolve_optimizer(entry, experiment)})
+
+    completed = experiment.model_copy(
+        update={
+            "optimizer": _resolve_optimizer(Method(), experiment),
+            "compare": [*map(complete, experiment.compare)],
+            "baselines": [*map(complete, experiment.baselines)],
+        }
+    )
+    completed.model_fields_set.intersection_update(experiment.model_fields_set)  # a default is not given
+    return completed
+
+
+def _resolve_optimizer(entry: Method, experiment: Experiment) -> Optimizer:
+    """Return a method's optimizer, with the default learning rate if it gives none."""
+    optimizer = entry.optimizer or experiment.optimizer
+    if optimizer.has_given_rate:
+        return optimizer
+    rate = SGD_RATE
+    if optimizer.name != Optimizer.model_fields["name"].default:
+        allow_imports(experiment.folder)
+        with suppress(DecentralError):  # raised again when the optimizer is built, unless `lr` is set by then
+            rate = resolve_name(FIND_DEFAULT_RATE)(optimizer)
+    elif _has_own_adam(entry.algorithm or experiment.algorithm):
+        rate = ADAM_RATE
+    resolved = with_learning_rate(optimizer, rate)
+    resolved.model_fields_set.remove("lr")
+    return resolved
 
 
 def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
@@ -62,7 +115,7 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
             label=entry.label or "",
             algorithm=entry.algorithm or experiment.algorithm,
             topology=entry.topology or experiment.topology,
-            optimizer=entry.optimizer or experiment.optimizer,
+            optimizer=_resolve_optimizer(entry, experiment),
             baseline=index > len(experiment.compare),
             participation=_resolve_participation(entry, experiment, index > len(experiment.compare)),
             local_training=LocalTraining.resolve(entry, experiment),
@@ -93,7 +146,7 @@ def with_common_learning_rate(experiment: Experiment) -> Experiment:
 
     rate = experiment.optimizer.lr
     changes = {"compare": leveled(experiment.compare), "baselines": leveled(experiment.baselines)}
-    return experiment.model_copy(update=changes)
+    return experiment.model_copy(update={**changes, "optimizer": with_learning_rate(experiment.optimizer, rate)})
 
 
 def with_learning_rate(optimizer: Optimizer, lr: float) -> Optimizer:

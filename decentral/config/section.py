@@ -1,6 +1,6 @@
 """Base classes of the sections of an experiment file, with or without further keys as options."""
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Discriminator, Field, PrivateAttr
 
@@ -31,10 +31,22 @@ class Section(BaseModel):
         extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False, defer_build=True
     )
     _path: KeyPath = PrivateAttr(default=())
+    _predates_checks: bool = PrivateAttr(default=False)
 
     @property
     def path(self) -> KeyPath:
         return self._path
+
+    @property
+    def predates_checks(self) -> bool:
+        """Whether the section is of a stored run of release 0.5 or earlier, whose inputs are accepted as they were."""
+        return self._predates_checks
+
+    def as_predating_checks(self) -> Self:
+        """Return a copy for a stored run of release 0.5 or earlier, with the defaults that such a run had."""
+        section = self.model_copy()
+        section._predates_checks = True
+        return section
 
 
 class OpenSection(Section):

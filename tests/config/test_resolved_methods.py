@@ -52,7 +52,7 @@ def test_own_then_compare_then_baselines_and_the_files_own_where_silent() -> Non
         ([{"optimizer": {"momentum": 0.9}}], ["dsgd ring", "dsgd ring momentum=0.9"]),
         (
             [{"optimizer": "torch.optim.AdamW"}],
-            ["dsgd ring optimizer=torch.optim.SGD", "dsgd ring optimizer=torch.optim.AdamW"],
+            ["dsgd ring optimizer=torch.optim.SGD lr=0.1", "dsgd ring optimizer=torch.optim.AdamW lr=0.001"],
         ),
         ([{"algorithm": "dsgd"}, {"topology": "ring"}], ["dsgd ring", "dsgd ring 2", "dsgd ring 3"]),
         ([{"label": "dsgd ring", "topology": "torus"}], ["dsgd ring 2", "dsgd ring"]),

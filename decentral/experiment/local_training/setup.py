@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod
+from decentral.config.user_code import allow_imports
 from decentral.experiment.local_training.batch_sizes import scale_learning_rate, set_up_batches
 from decentral.experiment.local_training.optimizer_memory import warn_of_large_history
 from decentral.experiment.local_training.order import check_order
@@ -11,11 +12,7 @@ from decentral.experiment.local_training.regularizers import check_regularizers
 from decentral.experiment.local_training.sparsity import add_sparse_steps, set_up_sparsity
 from decentral.experiment.local_training.unused_parameters import skip_unused_parameters
 from decentral.experiment.local_training.weight_matching import set_up_matching
-from decentral.experiment.training.optimizer import (
-    build_optimizer_factory,
-    report_late_changes,
-    warn_of_default_learning_rate,
-)
+from decentral.experiment.training.optimizer import build_optimizer_factory, report_late_changes
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -23,11 +20,10 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 
 def build_local_optimizer(method: ResolvedMethod, experiment: Experiment) -> TorchOptimizerFactory:
     """Build a method's optimizer factory, with the learning rate scaled for the batch size and with sparse steps."""
+    allow_imports(experiment.folder)
     local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
     if experiment.duration_s is None:
         report_late_changes(method.optimizer, experiment.rounds)
-    if experiment.tune is None:  # tuning replaces all learning rates
-        warn_of_default_learning_rate(method.optimizer)
     return add_sparse_steps(local, method)
 
 

@@ -30,13 +30,11 @@ def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
     Args:
         run: folder of the run to resume; None for a new run.
     """
-    has_auto_route = getattr(experiment.algorithm, "route", None) == "auto"
-    clock = experiment.clock
-    if run is None or not (has_auto_route or clock or isinstance(experiment.data, Columns)):
-        return experiment
-    settings = _read_settings(run)
+    settings = None if run is None else _read_settings(run)
     if settings is None:
         return experiment
+    has_auto_route = getattr(experiment.algorithm, "route", None) == "auto"
+    clock = experiment.clock
     if has_auto_route and settings["algorithm"].get("route", "letters") == "letters":
         letters = experiment.algorithm.model_copy(update={"route": "letters"})
         experiment = experiment.model_copy(update={"algorithm": letters})
@@ -58,7 +56,9 @@ def _read_settings(run: Path) -> Mapping[str, Any] | None:
 
 
 def _follow_record(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
-    """Return the experiment with the rules for tables that the recorded settings imply."""
+    """Return the experiment with the defaults, the checks and the rules for tables of the release that recorded it."""
+    if "test_may_have" not in settings:  # the key only dates the run
+        experiment = experiment.as_predating_checks()
     if not isinstance(experiment.data, Columns):
         return experiment
     return experiment.model_copy(update={"data": experiment.data.follow_record(settings["data"])})

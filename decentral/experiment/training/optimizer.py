@@ -14,6 +14,7 @@ import torch
 
 from decentral import config
 from decentral.config import KeyPath
+from decentral.config.algorithms import SGD_RATE
 from decentral.config.rates import Constant, Step
 from decentral.config.signatures import read_signature
 from decentral.config.user_code import describe_error, validate_options
@@ -39,6 +40,8 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
     if IS_COMMAND_LINE.is_set():
         defer_exclusion()
     factory, options = _load_constructor(section.name, section.lr, section.options, section.path)
+    if not section.has_given_rate:
+        find_default_rate(section)  # refuses an optimizer that has none
     parameter = torch.nn.Parameter(torch.zeros(2, 2, device="cpu"))
     parameter.grad = torch.zeros_like(parameter)
     try:
@@ -59,18 +62,20 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
     return TorchOptimizerFactory(factory, options, lr_factor)
 
 
-def warn_of_default_learning_rate(section: config.Optimizer) -> None:
-    """Warn if `lr` is left at this package's default, which suits SGD, and the optimizer's own default is lower."""
+def find_default_rate(section: config.Optimizer) -> float:
+    """Return the learning rate of an optimizer whose section gives none: the default of its class.
+
+    Raises:
+        ConfigError: the class does not exist, or has no default.
+    """
     name, factory = find_stepping_class(section)
-    lr_parameter = read_signature(factory).parameters.get("lr")
-    if "lr" in section.model_fields_set or factory is torch.optim.SGD or lr_parameter is None:
-        return
-    if isinstance(lr_parameter.default, float) and lr_parameter.default < section.lr:
-        warnings.warn(
-            f"{name} runs with lr: {section.lr:g}, the default for SGD; its own default is {lr_parameter.default:g}: "
-            "set optimizer.lr",
-            stacklevel=2,
-        )
+    signature = read_signature(factory)
+    if signature == read_signature(torch.optim.SGD):  # also a subclass that only steps differently
+        return SGD_RATE
+    parameter = signature.parameters.get("lr")
+    if parameter is None or not isinstance(parameter.default, float | int) or parameter.default <= 0:
+        raise ConfigError(f"{name} has no default learning rate; set `lr` beside its name", section.path)
+    return float(parameter.default)
 
 
 def report_late_changes(section: config.Optimizer, rounds: int) -> None:
