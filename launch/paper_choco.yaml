@@ -11,7 +11,7 @@ seeds: [1, 2, 3, 4, 5]
 diagnostics: [objective]
 vectorize: true
 
-data: {name: libsvm, file: epsilon_normalized.bz2}
+data: {name: libsvm, file: epsilon_normalized.bz2, test_fraction: 0}   # the paper trains on all samples
 model: logistic
 order: with-replacement
 optimizer: {lr: 20, weight_decay: 0.0000025, schedule: {name: inverse, offset: 2000}}

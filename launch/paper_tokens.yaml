@@ -12,7 +12,7 @@ seeds: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
 dtype: float64
 diagnostics: [objective]
 
-data: {name: libsvm, file: ijcnn1.889}
+data: {name: libsvm, file: ijcnn1.889, test_fraction: 0}   # one sample for each node
 model: logistic
 optimizer: {lr: 1, weight_decay: 1}
 

@@ -15,6 +15,9 @@ TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".data", ".test", ".npz", ".pa
 NODE = "{node}"
 """Stands for the number of a node in the path of a table."""
 
+TEST_FRACTION = 0.2
+"""Fraction of a user's samples that is held out by default."""
+
 
 def get_data_tag(raw: Any) -> str | None:
     """Return the name that selects a section of `data`, where a path selects the section for a file or a folder."""
@@ -99,6 +102,11 @@ class Columns(Section):
     context: int | None = Field(None, ge=2, le=1 << 20)
     """Tokens per sample. With this key, the file or folder is read as text for a language model. The models gru and
     gpt, and pretrained ones, imply a context of 64."""
+    include: list[str | int] = Field([])
+    """Columns that are inputs although they look like row numbers, such as a year that rises from row to row."""
+    spellings: Literal["merge", "keep"] | None = None
+    """How to handle classes or categories that differ only in case, spaces or a final period, such as Yes and yes.
+    They are an error by default. merge: they are one value. keep: they are different values."""
     _is_earlier: bool = PrivateAttr(default=False)
 
     @property
@@ -114,7 +122,10 @@ class Columns(Section):
 
     @model_serializer(mode="wrap")
     def _record(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        return {key: value for key, value in serialize(self).items() if key != "missing" or not self._is_earlier}
+        # A stored run records the keys of its release, so that a resumed run has the settings of its checkpoint.
+        later_keys = ["missing"] if self._is_earlier else []
+        later_keys += ["include", "spellings", "decimal"] if self.predates_checks else []
+        return {key: value for key, value in serialize(self).items() if key not in later_keys}
 
 
 class TableFile(Columns):
@@ -135,11 +146,13 @@ class TableFile(Columns):
     training rows, or the most frequent text; rows without a target are removed."""
     encoding: str | None = None
     """Encoding of a non-Unicode text file, such as cp1251 or gbk; by default Western European."""
+    decimal: Literal["point", "comma"] | None = None
+    """Decimal separator of a text file; needed only if no number shows it, as 1,234 does not."""
     size: int | None = Field(None, ge=1, le=4096)
     """Height and width to which images in a .parquet file are scaled and cropped."""
     test: Path | None = None
     """File of the same form with the test samples; by default, part of the rows is held out."""
-    test_fraction: float = Field(0.2, gt=0, lt=1)
+    test_fraction: float = Field(TEST_FRACTION, gt=0, lt=1)
     """Fraction of the rows held out for testing if there is no test set. The split is stratified by class, and the same
     for every seed."""
 
@@ -162,7 +175,7 @@ class DataFolder(Columns):
     """Columns to exclude from the inputs, in data sets that have columns."""
     missing: Literal["drop", "fill"] | None = None
     """How to handle missing values, as for a table, in data sets that have columns."""
-    test_fraction: float = Field(0.2, gt=0, lt=1)
+    test_fraction: float = Field(TEST_FRACTION, gt=0, lt=1)
     """Fraction of the samples held out for testing if there is no test set. The split is stratified by class, and the
     same for every seed."""
 
@@ -177,9 +190,13 @@ class LibSVM(Section):
     file: Path
     """File with the training samples, relative to the experiment file; it may be compressed as .bz2, .gz or .xz."""
     test: Path | None = None
-    """File with the test samples. Without it and `test_fraction`, models are tested on the training samples."""
-    test_fraction: float = Field(0.0, ge=0, lt=1)
-    """Fraction of the samples held out for testing. The split is stratified by class, and the same for every seed."""
+    """File with the test samples; by default, part of the samples is held out."""
+    test_fraction: float | None = Field(None, ge=0, lt=1)
+    """Fraction of the samples held out for testing if there is no test file; 0.2 by default. The split is stratified by
+    class, and the same for every seed. With 0, models train on all samples and are scored on these."""
+
+    def as_predating_checks(self) -> Self:
+        return self.model_copy(update={"test_fraction": self.test_fraction or 0.0})
 
 
 class Quadratics(Section):

@@ -25,6 +25,9 @@ GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, ot
 AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
 """Numbers whose value depends on the decimal sign."""
 
+DECIMAL_SIGNS: dict[str | None, str] = {"point": ".", "comma": ","}
+"""The signs by the values of the key `decimal`."""
+
 _PLAIN = re.compile(r"\d+(?:\.\d{1,2})?")
 
 

@@ -1,15 +1,14 @@
 """Check the values of a table's inputs and targets, and report all columns that are at fault together."""
 
 import re
-import warnings
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from decentral import config
-from decentral.config.text_spellings import is_number, is_word, simplify_text
+from decentral.config.text_spellings import is_number, is_word, parse_number
 from decentral.data.column_choice import ColumnChoice
 from decentral.data.readers.text_numbers import PROBES
 from decentral.data.table import Array, Table, convert_to_text, find_missing, is_text, list_names
@@ -26,6 +25,7 @@ MAX_DESCRIBED = 8
 
 _RANGE = re.compile(r"[<>≤≥]=? ?\d+|\d+ ?\+|\d+ ?[-–] ?\d+")
 _CORRECT, _MISSING, _EXCLUDE = "correct the file", "set `missing: drop` or `missing: fill`", ""
+_DECIMAL = "set `decimal: point` or `decimal: comma`"
 
 
 class _Fault(NamedTuple):
@@ -50,7 +50,7 @@ def check_columns(
         kind: the experiment's `targets`.
 
     Raises:
-        ConfigError: values are missing, infinite or of another type, or a column has too many different texts.
+        ConfigError: values are missing, infinite, ambiguous or of another type, or a column has too many texts.
     """
     faults: list[_Fault] = []
     tables = [train] if test is None else [train, test]
@@ -62,6 +62,7 @@ def check_columns(
             slips = [] if allows_words else list(_find_slips(tables, name, remedy))
             faults += slips or ([] if is_label else _find_free_text(tables, name))
             faults += _find_gaps(tables, name, allows_missing=section.missing is not None)
+            faults += [] if section.predates_checks else _find_ambiguous(tables, name)
         except ConfigError as error:
             faults.append(_Fault(name, str(error).removeprefix(f"column {name!r} "), _EXCLUDE))
     if faults:
@@ -94,6 +95,15 @@ def _find_gaps(tables: Sequence[Table], name: str, *, allows_missing: bool) -> I
         if not allows_missing and (missing := find_missing(values)).any():
             count = f" ({missing.sum():,} rows lack it)" if missing.sum() > 1 else ""
             yield _Fault(name, "has no value", _MISSING, table, int(missing.argmax()), count)
+
+
+def _find_ambiguous(tables: Sequence[Table], name: str) -> Iterator[_Fault]:
+    """Find a number whose value depends on a decimal separator that the file does not show."""
+    for table in tables:
+        if name in table.ambiguous:
+            row, cell = table.ambiguous[name]
+            values = f", which is {parse_number(cell, '.'):g} with a decimal point and {parse_number(cell, ','):g} with"
+            yield _Fault(name, f"has {cell}", _DECIMAL, table, row, f"{values} a decimal comma")
 
 
 def _find_slips(tables: Sequence[Table], name: str, remedy: str) -> Iterator[_Fault]:
@@ -145,13 +155,3 @@ def check_test_classes(train: Array, test: Array, names: Sequence[str], source: 
             f"{source}: found the classes {first} for training and {second} for testing; some must be the same: spell "
             "them alike, or set `targets: numbers` if they are quantities"
         )
-
-
-def warn_of_spellings(texts: Iterable[str], column: str, source: str) -> None:
-    """Warn of classes or categories that differ only in case, spaces, the form of letters, or a last period."""
-    spellings = defaultdict(list)
-    for text in texts:
-        spellings[simplify_text(text)].append(text)
-    if alike := [" and ".join(map(repr, group)) for group in spellings.values() if len(group) > 1]:
-        problem = f"{source}: column {column!r} has {list_names(alike, 3)}, which count as different values"
-        warnings.warn(f"{problem}; spell them alike if they mean the same", stacklevel=2)

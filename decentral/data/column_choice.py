@@ -1,7 +1,7 @@
 """Choose the columns of a table: the targets, the inputs, and those that are not used."""
 
+import json
 import re
-import warnings
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,6 +18,12 @@ ROW_NAMES = (*earlier_tables.ROW_NAMES, "idx", "row", "rownumber", "no", "nr")
 
 LONG_COUNT = 200
 """Rows from which a column that counts from any number is taken for their numbers; shorter ones may be years."""
+
+MIN_CLASS_ROWS = 5
+"""Mean number of consecutive rows with one target, from which a table counts as sorted by class."""
+
+MIN_STEPS = 19
+"""Changes in one direction, from which a column of such a table counts as following the rows."""
 
 MAX_LISTED = 12
 NUMBERS_ROWS, EMPTY = "it numbers or names the rows", "it is empty"
@@ -43,7 +49,7 @@ def choose_columns(
         section: the experiment's section `data`.
 
     Raises:
-        ConfigError: a column does not exist, or there is no input.
+        ConfigError: a column does not exist, there is no input, or an input may only number the rows.
     """
     source = section.name
     target = _find_label(train, label, source)
@@ -53,14 +59,19 @@ def choose_columns(
     if not left:
         raise ConfigError(f"{source}: found no column beside {target!r}; expected at least one input")
     readable = [name for name in left if _is_readable(train, name)]
-    useless = {name: reason for name in readable if (reason := find_no_use(train, test, name, section.is_earlier))}
+    included = find_included(train, section)
+    if conflicts := [name for name in included if name not in left]:
+        raise ConfigError(f"{source}: {conflicts[0]!r} is excluded, or has the targets; remove it from `include`")
+    doubted = [name for name in readable if name not in included]
+    useless = {name: reason for name in doubted if (reason := find_no_use(train, test, name, section.is_earlier))}
     if pictures := [name for name in readable if train.columns[name].ndim > 2]:
         useless = {name: "images are the only input" for name in left if name != pictures[0]}
     if len(useless) < len(left):
         unused |= useless
-    elif numbering := [name for name in left if useless[name] == NUMBERS_ROWS]:
-        warnings.warn(
-            f"{source}: {numbering[0]!r} numbers the rows, but is used: there is no other input", stacklevel=2
+    elif not section.predates_checks and (numbering := [name for name in left if useless[name] == NUMBERS_ROWS]):
+        raise ConfigError(
+            f"{source}: found no input but {list_names(numbering)}, which numbers the rows; add one, or set "
+            f"`include: {_format_list(numbering)}` if that is a measurement"
         )
     inputs = [name for name in left if name not in unused]
     for name in (*inputs, target):
@@ -69,10 +80,38 @@ def choose_columns(
                 f"the test samples of {source} have no column {name!r}; found {list_columns(test)}; give them the "
                 "columns of the training rows, or remove `test` to hold out some of these"
             )
-    if len(inputs) > 1 and (rising := [name for name in inputs if name in readable and _rises(train.columns[name])]):
-        problem = f"{source}: {list_names(rising)} rises from each row to the next, like a row number"
-        warnings.warn(f"{problem}; if it measures nothing, add it to `exclude`", stacklevel=2)
-    return ColumnChoice(target, inputs, unused)
+    choice = ColumnChoice(target, inputs, unused)
+    if not section.predates_checks:
+        _refuse_ordered(train, choice, doubted, section)
+    return choice
+
+
+def find_included(table: Table, section: config.TableFile | config.DataFolder) -> list[str]:
+    """Return the names of the columns in a section's `include`; raise ConfigError if one does not exist."""
+    return [find_column(table, name, section.name, "include") for name in section.include]
+
+
+def _refuse_ordered(
+    table: Table, choice: ColumnChoice, doubted: Sequence[str], section: config.TableFile | config.DataFolder
+) -> None:
+    """Raise ConfigError if one of the `doubted` inputs follows the order of the rows, which may tell the targets."""
+    is_sorted = _is_readable(table, choice.label) and _is_sorted_by_class(table.columns[choice.label])
+    if not is_sorted and len(choice.inputs) == 1:  # as in a curve over the years
+        return
+    follows_rows = _is_ordered if is_sorted else _rises
+    if ordered := [name for name in choice.inputs if name in doubted and follows_rows(table.columns[name])]:
+        excluded, included = (_format_list([*names, *ordered]) for names in (section.exclude, section.include))
+        raise ConfigError(
+            f"{section.name}: found values that only rise or only fall from row to row in {list_names(ordered)}, like "
+            f"row numbers, which may reveal the targets; set `exclude: {excluded}`, or `include: {included}` if they "
+            "are measurements"
+        )
+
+
+def _format_list(names: Sequence[str | int]) -> str:
+    """Return names of columns as a list in YAML."""
+    plain = (str(name) if re.fullmatch(r"-?\d+|[A-Za-z_][\w ]*", str(name)) else json.dumps(name) for name in names)
+    return f"[{', '.join(plain)}]"
 
 
 def _find_label(table: Table, label: str | int | None, source: str) -> str:
@@ -170,6 +209,23 @@ def _counts_rows(parts: Sequence[Array]) -> bool:
     if count < 3 or values.max().item() - first != count - 1 or not (first in (0, 1) or count >= LONG_COUNT):
         return False
     return bool((np.diff(np.sort(values)) == 1).all())
+
+
+def _is_sorted_by_class(targets: Array) -> bool:
+    """Return whether the rows of each of a few classes follow each other."""
+    if targets.ndim > 1:
+        return False
+    starts = targets[np.append(True, targets[1:] != targets[:-1])]
+    return 1 < len(starts) <= len(targets) // MIN_CLASS_ROWS and len(set(starts.tolist())) == len(starts)
+
+
+def _is_ordered(values: Array) -> bool:
+    """Return whether many different numbers only rise or only fall, as invoice numbers and times of entry do."""
+    if values.ndim > 1 or is_text(values):
+        return False
+    values = values[~find_missing(values)]
+    rises, falls = np.count_nonzero(values[1:] > values[:-1]), np.count_nonzero(values[1:] < values[:-1])
+    return bool(min(rises, falls) == 0 and max(rises, falls) >= MIN_STEPS)
 
 
 def _rises(values: Array) -> bool:

@@ -56,6 +56,7 @@ class Data:
             samples of this process's nodes. The indices of other nodes, in `shards` and `sites`, are `meta` tensors,
             which have only a length.
         input_format: how inputs that are mappings are packed into a row of the tensors; None for other inputs.
+        overlap: share of the test samples that are training samples, if both come from one data set of torch.
     """
 
     train_inputs: Column
@@ -78,6 +79,7 @@ class Data:
     sites: tuple[Site, ...] = ()
     checksum: int | None = None
     input_format: InputFormat | None = None
+    overlap: float = 0.0
 
     @property
     def is_local(self) -> bool:

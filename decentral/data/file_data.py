@@ -1,6 +1,7 @@
 """Load the data of an experiment that names a file or a folder."""
 
 import re
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -9,7 +10,8 @@ from typing import Any
 import torch
 
 from decentral import config
-from decentral.config.data import TABLE_SUFFIXES
+from decentral.config.data import TABLE_SUFFIXES, TEST_FRACTION
+from decentral.config.text_spellings import DECIMAL_SIGNS
 from decentral.data.data_files import describe_content, digest_files, list_files, resolve_path
 from decentral.data.dataset import Data
 from decentral.data.raw_images import standardize_images
@@ -22,8 +24,9 @@ from decentral.data.readers.arrow_tables import (
     read_saved_dataset,
 )
 from decentral.data.readers.libsvm import is_libsvm
-from decentral.data.readers.picture_folders import find_classes, read_picture_folder
+from decentral.data.readers.picture_folders import ClassFolders, find_classes, read_picture_folder
 from decentral.data.readers.text_tables import Expected, read_text_table
+from decentral.data.spellings import choose_spellings
 from decentral.data.table import Table, is_text
 from decentral.data.table_data import build_table_data
 from decentral.data.targets import TargetKind
@@ -64,7 +67,10 @@ def read_tables(section: config.TableFile, folder: Path) -> tuple[Table, Table |
     """Return what `read_table_file` does for the files of a section, and their paths."""
     path = find_table_file(resolve_path(folder, section.name))
     _refuse_libsvm(section.name, path)
-    read = partial(read_table_file, size=section.size, encoding=section.encoding, is_earlier=section.is_earlier)
+    decimal = DECIMAL_SIGNS.get(section.decimal)
+    read = partial(
+        read_table_file, size=section.size, encoding=section.encoding, is_earlier=section.is_earlier, decimal=decimal
+    )
     train, test, label = read(path, section.label)
     paths = [path]
     if section.test is not None:
@@ -72,7 +78,7 @@ def read_tables(section: config.TableFile, folder: Path) -> tuple[Table, Table |
             raise ConfigError(f"{path.name} has test samples of its own; remove test", (*section.path, "test"))
         paths.append(find_table_file(resolve_path(folder, section.test)))
         test = read(paths[1], label, expected=None if section.is_earlier else _expect_like(train))[0]
-    if test is not None and "test_fraction" in section.model_fields_set:
+    if test is not None and section.test_fraction != TEST_FRACTION:  # a run's record has the default too
         raise ConfigError("found test samples of their own; remove test_fraction", (*section.path, "test_fraction"))
     return train, test, label, paths
 
@@ -96,6 +102,7 @@ def load_folder(
         (train, test), files = read_saved_dataset(path, section.size), sorted(path.rglob("*.arrow"))
     elif (classes := find_classes(path)) is not None:
         _refuse_column_options(section, targets)
+        classes = _apply_spellings(classes, section)
         return standardize_images(read_picture_folder(classes, section.size, section.test_fraction), dtype)
     elif _is_one_table(path):
         train, test, files = read_parquet(path, section.size), None, list_parts(path)
@@ -106,15 +113,28 @@ def load_folder(
     return replace(data, versions={path.name: digest_files(files)})
 
 
+def _apply_spellings(found: ClassFolders, section: config.DataFolder) -> ClassFolders:
+    """Return the pictures with the section's `spellings` applied to the names of their classes."""
+    spellings = choose_spellings([*found.train, *(found.test or ())], "the names of its folders", section)
+
+    def merge(classes: Mapping[str, Sequence[Path]]) -> dict[str, list[Path]]:
+        merged: dict[str, list[Path]] = {}
+        for name, paths in classes.items():
+            merged.setdefault(spellings.get(name, name), []).extend(paths)
+        return merged
+
+    return found._replace(train=merge(found.train), test=found.test and merge(found.test))
+
+
 def _refuse_libsvm(name: str, path: Path) -> None:
     if path.is_file() and is_libsvm(path):
         raise ConfigError(f"{path}: found the format of LIBSVM; to read it, write data: {{name: libsvm, file: {name}}}")
 
 
 def _refuse_column_options(section: config.DataFolder, targets: TargetKind | None) -> None:
-    options = {"label": section.label, "exclude": section.exclude or None, "missing": section.missing}
+    options = {key: getattr(section, key) for key in ("label", "exclude", "include", "missing")}
     for key, value in (options | {"targets": targets}).items():
-        if value is not None and value != "classes":
+        if value not in (None, [], "classes"):
             at = (key,) if key == "targets" else (*section.path, key)
             raise ConfigError(f"found {value}, but the folders of the images are their classes; remove {key}", at)
 
@@ -163,12 +183,13 @@ def read_table_file(
     expected: Expected | None = None,
     *,
     is_earlier: bool = False,
+    decimal: str | None = None,
 ) -> tuple[Table, Table | None, str | int | None]:
     """Return the tables for training and testing in a file, and the column with the targets, if it is known.
 
     Args:
         label, size, encoding: as in the section `data`.
-        expected, is_earlier: see `read_text_table`.
+        expected, is_earlier, decimal: see `read_text_table`.
 
     Raises:
         ConfigError: the file cannot be read.
@@ -176,13 +197,14 @@ def read_table_file(
     suffix = ".parquet" if path.is_dir() else Path(path.name.lower().removesuffix(".gz")).suffix
     if suffix not in TABLE_SUFFIXES:
         raise ConfigError(f"{path}: found an unsupported kind of file; supported are {READ}")
-    if encoding is not None and suffix in (".npz", ".parquet"):
-        raise ConfigError(f"{path.name} is not a text file; remove encoding", ("data", "encoding"))
+    for key, value in (("encoding", encoding), ("decimal", decimal)):
+        if value is not None and suffix in (".npz", ".parquet"):
+            raise ConfigError(f"{path.name} is not a text file; remove {key}", ("data", key))
     if suffix == ".npz":
         return read_array_archive(path, label)
     if suffix == ".parquet":
         return read_parquet(path, size), None, label
-    return read_text_table(path, encoding, expected, is_earlier=is_earlier), None, label
+    return read_text_table(path, encoding, expected, is_earlier=is_earlier, decimal=decimal), None, label
 
 
 def _expect_like(train: Table) -> Expected | None:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from decentral import config
+from decentral.config.data import TEST_FRACTION
 from decentral.data.data_files import digest_files, resolve_path
 from decentral.data.dataset import Data, build_data
 from decentral.data.raw_images import draw_test_samples
@@ -31,7 +32,7 @@ def load_libsvm(
     """Load the files of a section.
 
     Raises:
-        ConfigError: a file cannot be read or is too large, or the test file has a class that the other lacks.
+        ConfigError: a file cannot be read, is too large, or has too few samples to hold out any.
         MissingEnvironmentError: scikit-learn is not installed.
     """
     if section.test is not None and section.test_fraction:
@@ -44,19 +45,21 @@ def load_libsvm(
     inputs, labels = tables[0]
     test_inputs, test_labels = tables[-1]
     has_classes = targets == "classes" or (targets is None and _are_classes(labels))
-    if section.test_fraction:
+    fraction = TEST_FRACTION if section.test_fraction is None else section.test_fraction
+    if section.test is None and fraction:
         strata = np.unique(labels, return_inverse=True)[1] if has_classes else np.zeros(len(labels), dtype=np.int64)
-        held_out = draw_test_samples(strata, section.test_fraction)
+        held_out = draw_test_samples(strata, fraction)
+        if not held_out.any():
+            found = f"{paths[0]}: found too few samples of each label to hold out any"
+            remedy = "add `test`, or set `test_fraction: 0` to score on the training samples"
+            raise ConfigError(f"{found}; {remedy}", section.path)
         test_inputs, test_labels = inputs[held_out], labels[held_out]
         inputs, labels = inputs[~held_out], labels[~held_out]
     if not has_classes:
         train, test = (torch.from_numpy(part).to(dtype) for part in (labels, test_labels))
         numbers = Targets(train, test, None, TargetReading("numbers to predict", targets is not None))
         return replace(build_data(inputs, test_inputs, numbers, None), versions=versions)
-    values = np.unique(labels)
-    if len(unknown := np.setdiff1d(test_labels, values)):
-        found = f"{paths[-1]}: found the label {unknown[0]:g}, which {paths[0].name} does not have"
-        raise ConfigError(f"{found}; give both files the same labels", (*section.path, "test"))
+    values = np.union1d(labels, test_labels)
     train, test = (torch.from_numpy(np.searchsorted(values, part)) for part in (labels, test_labels))
     classes = Targets(train, test, len(values), TargetReading(f"{len(values)} classes", is_given=True))
     return replace(build_data(inputs, test_inputs, classes, [f"{value:g}" for value in values]), versions=versions)

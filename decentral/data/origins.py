@@ -10,8 +10,14 @@ import torch
 from torch import Tensor
 
 from decentral import config
-from decentral.data.column_checks import warn_of_spellings
-from decentral.data.column_choice import NUMBERS_ROWS, ColumnChoice, choose_columns, find_column, find_no_use
+from decentral.data.column_choice import (
+    NUMBERS_ROWS,
+    ColumnChoice,
+    choose_columns,
+    find_column,
+    find_included,
+    find_no_use,
+)
 from decentral.data.dataset import Data, Site
 from decentral.data.table import Array, Table, convert_to_text, find_missing, index_texts, is_text, list_names
 from decentral.errors import ConfigError, Notice, locate_at
@@ -43,12 +49,12 @@ def choose_with_origin(
         if (missing := find_missing(table.columns[name])).any():
             where = table.describe_row(int(missing.argmax()))
             raise ConfigError(f"{source}: column {name!r} has no value in {where}; give every row one", at)
-    if is_text(values := train.columns[name]):
-        warn_of_spellings(sorted(set(values.tolist())), name, section.name)
-    numbers = number_origins(values)[0]
+    numbers = number_origins(train.columns[name])[0]
+    included = find_included(train, section)
     largest = train.select(numbers == np.bincount(numbers).argmax())  # each origin may number its rows from 1
     with suppress(ConfigError):  # of a column that cannot be read, which `check_columns` reports
         naming = [each for each in choice.inputs if find_no_use(largest, None, each, False) == NUMBERS_ROWS]
+        naming = [each for each in naming if each not in included]
         if inputs := [each for each in choice.inputs if each not in naming]:
             choice = ColumnChoice(choice.label, inputs, choice.unused | dict.fromkeys(naming, NUMBERS_ROWS))
     return choice._replace(unused=choice.unused | {name: "it splits the rows among the nodes"}), name

@@ -1,12 +1,13 @@
 """Read new rows, from a file or from Python, into the columns that an encoding expects."""
 
+import re
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from math import prod
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import pyarrow as pa
@@ -51,6 +52,8 @@ def read_raw_rows(rows: Any, encoding: Encoding) -> Table:
     for column in encoding.inputs:
         values = table.columns[names[column.name]]
         is_category = column.kind == "categories"
+        if not is_category and (found := table.ambiguous.get(names[column.name])):
+            _refuse_ambiguous(table, column.name, *found)
         columns[column.name] = (
             _match_texts(values, column) if is_category else _read_numbers(values, column, table, encoding)
         )
@@ -158,14 +161,23 @@ def _simplify_category(text: str) -> str:
         return plain
 
 
+def _refuse_ambiguous(table: Table, name: str, row: int, cell: str) -> NoReturn:
+    problem = (
+        f"column {name!r} has {cell} in {table.describe_row(row)}, whose separator may be of thousands or decimals"
+    )
+    raise ConfigError(f"{problem}; write {re.sub('[.,]', '', cell)} or {cell}0")
+
+
 def _read_numbers(values: Array, column: ColumnEncoding, table: Table, encoding: Encoding) -> Array:
     """Return a column as finite or missing numbers of the right shape."""
     if is_text(values):
         texts = [_TRUTH.get(text.strip().lower(), text) for text in values.tolist()]
         cells = TextColumn(pa.chunked_array([texts], pa.string()))
         shown = set() if encoding.is_earlier or not cells.may_be_numbers else cells.find_decimal_signs()
-        decimal = min(shown) if len(shown) == 1 else (encoding.dialect and encoding.dialect.decimal) or "."
-        if (numbers := cells.parse_numbers(decimal, groups_zero=encoding.is_earlier)) is None:
+        decimal = min(shown) if len(shown) == 1 else encoding.dialect and encoding.dialect.decimal
+        if decimal is None and (found := cells.find_ambiguous()) and "," in found[1]:
+            _refuse_ambiguous(table, column.name, *found)
+        if (numbers := cells.parse_numbers(decimal or ".", groups_zero=encoding.is_earlier)) is None:
             row = next((row for row, text in enumerate(texts) if is_word(text)), 0)
             problem = f"column {column.name!r} has {texts[row][:40]!r} in {table.describe_row(row)}, not a number"
             raise ConfigError(f"{problem}; correct it, or leave it empty")

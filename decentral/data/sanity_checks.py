@@ -1,8 +1,7 @@
-"""Warn of data, models and losses that train without an error but give misleading results."""
+"""Warn of inputs, models and losses that probably train poorly."""
 
 import warnings
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -13,51 +12,6 @@ from decentral.interface.local_problem import copy_for_evaluation
 
 LARGE_FEATURE_RMS = 50.0
 """Root mean square above which a feature counts as unscaled, such as the levels 0 to 255 of images."""
-
-PROBES = 32
-"""Number of test samples to search for in the training set, since a search for all would take long."""
-
-
-def warn_of_split(data: Data, name: str) -> None:
-    """Warn if the test samples of a user's data repeat training samples or differ from them in their classes."""
-    train_inputs, train_targets, test_inputs, test_targets = data.tensors
-    if data.optimum is None and (share := _repeated_share(train_inputs, test_inputs)) >= 0.25:
-        part = "the" if share == 1 else f"about {share:.0%} of the"
-        _warn(f"{part} test samples of {name} are training samples too: scores do not apply to new samples")
-    if data.classes is None or train_targets.ndim != 1:
-        return
-    train_targets, test_targets = (part[part != data.ignored] for part in (train_targets, test_targets))
-    train, test = torch.unique(train_targets), torch.unique(test_targets)
-    unseen = ~torch.isin(test_targets, train)
-
-    def name_class(number: Tensor) -> str:
-        return repr(data.encoding.classes[int(number)] if data.encoding and data.encoding.classes else int(number))
-
-    remedy = "shuffle before you split off the test set"
-    if len(train) == 1 < len(train_targets):
-        _warn(f"all training samples of {name} have class {name_class(train[0])}; {remedy}")
-    elif unseen.double().mean() > 0.01:
-        _warn(
-            f"{int(unseen.sum())} of {len(unseen)} test samples of {name} have a class that no training sample has, "
-            f"such as {name_class(test_targets[unseen][0])}; {remedy}"
-        )
-    elif 2 * len(test) <= len(train) and len(test_targets) >= 5 * len(train):
-        _warn(f"the test samples of {name} have {len(test)} of {len(train)} classes; {remedy}")
-
-
-def _repeated_share(train: Tensor, test: Tensor) -> float:
-    """Estimate the share of test samples that occur once among the training samples, from up to PROBES of them."""
-    train, test = train.reshape(len(train), -1), test.reshape(len(test), -1)
-    columns = train[:1000].double().var(dim=0, correction=0).topk(min(8, train.shape[1])).indices
-    widest, found = train[:, columns[0]].detach().double().cpu().contiguous().numpy(), 0
-    probes = torch.linspace(0, len(test) - 1, min(PROBES, len(test)), device="cpu").long()
-    for sample in test[probes]:
-        rows = torch.from_numpy(np.flatnonzero(widest == float(sample[columns[0]])))
-        for column in columns[1:]:
-            rows = rows[train[rows, column] == sample[column]]
-        alike = train[rows]
-        found += int((alike == sample).all(dim=1).sum()) == 1  # more are normal in tables with few categories
-    return found / len(probes)
 
 
 def warn_of_loss(module: nn.Module, data: Data, name: str) -> None:
@@ -85,16 +39,9 @@ def warn_of_loss(module: nn.Module, data: Data, name: str) -> None:
             return  # the halves of a mean over unequal numbers of targets
         whole = data.loss(outputs, targets)
         halves = [data.loss(outputs[half], targets[half]) for half in (slice(count // 2), slice(count // 2, None))]
-    mean = (halves[0] + halves[1]) / 2
-    if torch.isclose(whole, mean, rtol=1e-3):
-        return
-    if torch.isclose(whole, 2 * mean, rtol=1e-3):
+    total = halves[0] + halves[1]
+    if torch.isclose(whole, total, rtol=1e-3) and not torch.isclose(whole, total / 2, rtol=1e-3):
         _warn(f"the loss of {name} is a sum over samples: take the mean, or steps grow with batch_size")
-    elif outputs.shape == (count, 1) and targets.shape == (count,):
-        _warn(
-            f"the loss of {name} compares every output with every target: outputs have shape (b, 1) and targets (b,); "
-            "give targets of shape (b, 1)"
-        )
 
 
 def _takes_logits(loss: object) -> bool:

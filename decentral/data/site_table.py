@@ -19,6 +19,7 @@ from decentral.data.file_data import read_tables
 from decentral.data.raw_images import draw_test_samples
 from decentral.data.site_columns import CommonColumns, SiteColumns, describe_columns, match_names
 from decentral.data.site_sums import MIN_VALUES, SiteSums, compute_sums
+from decentral.data.spellings import apply_spellings
 from decentral.data.table import Array, LazyColumns, Table, convert_to_text, index_texts, is_text, is_whole
 from decentral.data.table_data import drop_incomplete_rows, scale_targets
 from decentral.data.targets import TargetKind
@@ -58,6 +59,7 @@ class SiteTable:
         self._train = _flatten(self._train, choice.label)
         self._test = None if self._test is None else _flatten(self._test, choice.label)
         check_columns(self._train, self._test, choice, self.section, self._kind)  # so that a slip is no kind of column
+        self._train, self._test = apply_spellings(self._train, self._test, [choice.label], choice.inputs, self.section)
         self._columns = describe_columns(self._train, choice, excluded)
         return self._columns
 

@@ -57,6 +57,7 @@ class Table:
         has_names: whether the file names its columns; else they are numbered from 0.
         notes: parts of the file that are not used, for the user.
         dialect: None unless the file is text.
+        ambiguous: row and text of a number such as 1,234, for each column whose decimal sign is a guess.
     """
 
     columns: Mapping[str, Array]
@@ -66,6 +67,7 @@ class Table:
     has_names: bool = True
     notes: tuple[str, ...] = ()
     dialect: Dialect | None = None
+    ambiguous: Mapping[str, tuple[int, str]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return self.rows

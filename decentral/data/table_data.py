@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from decentral import config
-from decentral.data.column_checks import check_columns, check_test_classes, warn_of_spellings
+from decentral.data.column_checks import check_columns, check_test_classes
 from decentral.data.column_choice import ColumnChoice
 from decentral.data.column_targets import describe_quantities, read_column_targets
 from decentral.data.dataset import Data, build_data
@@ -16,7 +16,7 @@ from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
 from decentral.data.encoding_fit import fit_inputs, fit_target_scale
 from decentral.data.origins import add_origins, choose_with_origin, number_origins
 from decentral.data.raw_images import draw_test_samples
-from decentral.data.sanity_checks import warn_of_split
+from decentral.data.spellings import apply_spellings
 from decentral.data.table import Array, LazyColumns, Table, find_missing, is_text, is_whole, list_names
 from decentral.data.targets import TargetKind, TargetReading, Targets
 from decentral.errors import ConfigError
@@ -46,6 +46,8 @@ def build_table_data(
     """
     choice, origin = choose_with_origin(train, test, label, section, origin)
     check_columns(train, test, choice, section, kind)
+    names = [choice.label] if origin is None else [choice.label, origin]
+    train, test = apply_spellings(train, test, names, choice.inputs, section)
     train, test, dropped = drop_incomplete_rows(train, test, choice, section)
     targets, classes = _read_targets(train, test, choice.label, section, dtype, kind)
     if test is None:
@@ -59,7 +61,6 @@ def build_table_data(
     data = build_data(encoding.encode_table(train), encoding.encode_table(test), targets, classes)
     data = replace(data, encoding=encoding)
     report_encoding(encoding)
-    warn_of_split(data, encoding.source)
     return data if origin is None else add_origins(data, train.columns[origin], test.columns[origin])
 
 
@@ -181,11 +182,6 @@ def scale_targets(labels: Array, encoding: Encoding) -> torch.Tensor:
 
 
 def report_encoding(encoding: Encoding) -> None:
-    """Report what became of each column, and warn of texts that may mean the same."""
+    """Report what became of each column."""
     for line in encoding.describe():
         warnings.warn(line, ColumnNotice, stacklevel=2)
-    label = next(column.name for column in encoding.columns if column.kind == "targets")
-    warn_of_spellings([name for name in encoding.classes or () if isinstance(name, str)], label, encoding.source)
-    for column in encoding.inputs:
-        # Codes of one letter, such as those of units, often differ in case alone.
-        warn_of_spellings([text for text in column.categories if len(text) > 1], column.name, encoding.source)

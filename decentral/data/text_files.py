@@ -48,7 +48,7 @@ def load_texts(section: Paths, files: Sequence[Path], tokenizer: Tokenizer | Non
     Raises:
         ConfigError: a file cannot be read or is no text, the texts are too short, or the section has keys of a table.
     """
-    for key in ("local", "label", "exclude", "missing", "size", "test"):
+    for key in ("local", "label", "exclude", "include", "spellings", "decimal", "missing", "size", "test"):
         if getattr(section, key, None) not in (None, False, []):
             raise ConfigError(f"found {key} for a text, which has no use for it; remove it", (*section.path, key))
     texts = {file: text for file in files if (text := _read_text(file, getattr(section, "encoding", None))).strip()}

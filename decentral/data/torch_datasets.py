@@ -51,6 +51,22 @@ def find_tensors(dataset: Any) -> tuple[Tensor, Tensor] | None:
     return None
 
 
+def measure_overlap(train: Any, test: Any) -> float:
+    """Return the share of the test samples that are training samples, if both are parts of one data set; else 0."""
+    if _is_iterable(train) or _is_iterable(test):
+        return 0.0
+    (whole, trained), (other, tested) = _find_whole(train), _find_whole(test)
+    return float(np.isin(tested, trained).mean()) if whole is other and len(tested) else 0.0
+
+
+def _find_whole(dataset: Any) -> tuple[Any, np.ndarray]:
+    """Return the data set of which a map-style one is a part, and the indices of that part."""
+    if not isinstance(dataset, Subset):
+        return dataset, np.arange(len(dataset))
+    whole, indices = _find_whole(dataset.dataset)
+    return whole, indices[np.asarray(dataset.indices, np.int64)]
+
+
 def build_dataset_data(
     found: Sequence[Any], name: str, nodes: int, seed: int, dtype: torch.dtype, kind: TargetKind | None, workers: int
 ) -> Data:

@@ -15,9 +15,9 @@ from decentral.config.user_code import call_user_function, import_function, vali
 from decentral.data.dataset import Data, build_data
 from decentral.data.mapping_samples import InputFormat
 from decentral.data.outputs import IGNORED
-from decentral.data.sanity_checks import warn_of_split
+from decentral.data.spellings import group_spellings, list_spellings
 from decentral.data.targets import VOID, TargetKind, find_ignored, read_targets
-from decentral.data.torch_datasets import are_datasets, build_dataset_data, find_tensors
+from decentral.data.torch_datasets import are_datasets, build_dataset_data, find_tensors, measure_overlap
 from decentral.errors import ConfigError, Notice
 
 PARTS = ("train_inputs", "train_targets", "test_inputs", "test_targets")
@@ -46,13 +46,13 @@ def load_user_data(
     found = call_user_function(function, options=options, at=section.path)
     if are_datasets(found) and (input_format := InputFormat.of(found[0], section.name)) is not None:
         packed = [input_format.pack_dataset(part) for part in found]
-        return replace(
-            build_dataset_data(packed, section.name, nodes, seed, dtype, targets, workers), input_format=input_format
-        )
+        data = build_dataset_data(packed, section.name, nodes, seed, dtype, targets, workers)
+        return replace(data, input_format=input_format, overlap=measure_overlap(*found))
     if are_datasets(found):
         tensors = [find_tensors(part) for part in found]
         if None in tensors or workers:
-            return build_dataset_data(found, section.name, nodes, seed, dtype, targets, workers)
+            data = build_dataset_data(found, section.name, nodes, seed, dtype, targets, workers)
+            return replace(data, overlap=measure_overlap(*found))
         found = tuple(tensor for pair in tensors if pair is not None for tensor in pair)
     parts = [getattr(found, part) for part in PARTS] if isinstance(found, Data) else found
     if not (isinstance(parts, tuple | list) and len(parts) == len(PARTS)):
@@ -65,7 +65,6 @@ def load_user_data(
         data = _build_data(section, parts, dtype, targets)
     for fault in _find_faults(data, nodes):
         raise _data_error(section, fault)
-    warn_of_split(data, section.name)
     return data
 
 
@@ -94,6 +93,9 @@ def _build_data(section: config.OwnCode, parts: Sequence[Any], dtype: torch.dtyp
     names = None
     if kind != "numbers" and _is_text(y) and _is_text(test_y):
         names = np.unique(np.concatenate([y, test_y]).astype(str)).tolist()
+        if (groups := group_spellings(names)) and not section.predates_checks:
+            remedy = "spell them alike if they mean the same, or else return class numbers"
+            raise _data_error(section, f"returned the classes {list_spellings(groups)}; {remedy}")
         y, test_y = (np.searchsorted(names, part.astype(str)) for part in (y, test_y))
     x, y, test_x, test_y = (
         _to_tensor(section, part, value, dtype) for part, value in zip(PARTS, (x, y, test_x, test_y), strict=True)

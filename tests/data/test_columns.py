@@ -79,9 +79,61 @@ def test_a_row_without_its_number_does_not_make_the_others_an_input(tmp_path):
     assert load_table(tmp_path, table, missing="fill")[0].sample_shape == (4,)
 
 
-def test_years_are_inputs_and_numbers_with_gaps_are_reported(tmp_path):
+def test_years_are_inputs(tmp_path):
     assert load_table(tmp_path, TABLE[:40].assign(year=range(1980, 2020)))[0].sample_shape == (5,)
-    assert "case rises from each row to the next" in load_table(tmp_path, TABLE.assign(case=3 * np.arange(ROWS)))[1]
+    assert load_table(tmp_path, TABLE[["label"]].assign(year=1000 + 3 * np.arange(ROWS)))[0].sample_shape == (1,)
+
+
+BY_CLASS = TABLE.sort_values("label")
+
+
+@for_each_row(
+    ("table", "values"),
+    [
+        (TABLE, 3 * np.arange(ROWS)),
+        (BY_CLASS, 3 * np.arange(ROWS)),
+        (BY_CLASS, -3 * np.arange(ROWS)),  # the newest first
+        (BY_CLASS, 45_000 + np.arange(ROWS) / 7),  # a spreadsheet's times
+        (BY_CLASS, np.arange(ROWS) // 4),  # several rows of one invoice
+        (BY_CLASS[::5], 3 * np.arange(ROWS // 5)),
+        (BY_CLASS[["label"]], 3 * np.arange(ROWS)),
+    ],
+)
+def test_a_column_that_follows_the_rows_is_an_input_only_if_included(tmp_path, table, values):
+    """In a table sorted by class, invoice numbers gave a test accuracy of 100 % on noise."""
+    table = table.assign(**{"invoice, no.": values})
+    advice = 'set `exclude: ["invoice, no."]`, or `include: ["invoice, no."]`'
+    assert advice in fault(load_table, tmp_path, table)
+    included = load_table(tmp_path, table, include=["invoice, no."])[0]
+    assert included.encoding.inputs[-1].name == "invoice, no."
+    if len(table.columns) > 2:
+        assert load_table(tmp_path, table, exclude=["invoice, no."])[0].sample_shape == (4,)
+
+
+def test_row_numbers_are_an_input_only_if_included(tmp_path):
+    table = TABLE[["label"]].assign(step=range(ROWS))
+    assert "found no input but step, which numbers the rows" in fault(load_table, tmp_path, table)
+    assert load_table(tmp_path, table, include=["step"])[0].sample_shape == (1,)
+    assert load_table(tmp_path, TABLE.assign(step=range(ROWS)), include=["step"])[0].sample_shape == (5,)
+    assert "remove it from `include`" in fault(load_table, tmp_path, TABLE, include=["x"], exclude=["x"])
+    assert "no column 'stp' for include; did you mean 'step'?" in fault(load_table, tmp_path, table, include=["stp"])
+
+
+@for_each_row(("separator", "cell"), [(",", '"1,234"'), ("\t", "1,234"), (";", "1,234"), (";", "1.234")])
+@ignore(COLUMNS)
+def test_a_number_that_can_be_read_in_two_ways_needs_decimal(tmp_path, separator, cell):
+    """1,234 was read as a thousand times too much or too little."""
+    rows = [["size", "age", "label"], ["9", "5", "0"], ["7", "3", "1"]] + [[cell, "4", "0"], [cell, "8", "1"]] * 4
+    (tmp_path / "table.csv").write_text("\n".join(map(separator.join, rows)))
+    text = fault(load, tmp_path, "table.csv")
+    assert f"column 'size' has {cell.strip(chr(34))} in line 4" in text
+    assert "set `decimal: point` or `decimal: comma`" in text
+    for decimal, sign in (("point", "."), ("comma", ",")):
+        data = load(tmp_path, {"name": "table.csv", "decimal": decimal})
+        size = data.encoding.inputs[0]
+        sizes = torch.cat([data.train_inputs, data.test_inputs])[:, 0] * size.deviation[0] + size.mean[0]
+        assert sizes.median() == pytest.approx(1.234 if sign in cell else 1234)
+    assert load(tmp_path, {"name": "table.csv", "exclude": ["size"]}).sample_shape == (1,)
 
 
 def test_categories_do_not_make_a_table_an_image(tmp_path):
@@ -129,13 +181,24 @@ def test_classes_that_are_spelled_in_two_ways(tmp_path):
     table = TABLE.assign(label=np.resize(["low", "high"], ROWS))
     table.assign(label=table.label + ".").to_csv(tmp_path / "table.test", index=False)
     text = fault(load_table, tmp_path, table, test="table.test")
+    assert "found 'high' and 'high.', 'low' and 'low.' in column 'label'; set `spellings: merge`" in text
+    merged = load_table(tmp_path, table, test="table.test", spellings="merge")[0]
+    assert merged.class_names == ["high", "low"]
+    assert merged.test_targets.tolist() == merged.train_targets.tolist() == [1, 0] * (ROWS // 2)
+    text = fault(load_table, tmp_path, table, test="table.test", spellings="keep")
     assert "found the classes 'high', 'low' for training and 'high.', 'low.' for testing" in text
-    assert "'label' has 'Low' and 'low'" in load_table(tmp_path, replace_cells(table, "label", [0], "Low"))[1]
-    assert "spell them alike" in load_table(tmp_path, replace_cells(table, "label", [0], "ｌｏｗ"))[1]
-    replace_cells(table, "label", list(range(9)), "low.").to_csv(tmp_path / "table.test", index=False)
-    said = load_table(tmp_path, table, test="table.test")[1]
-    assert "has 'low' and 'low.'" in said
-    assert "that no training sample has, such as 'low.'" in said
+    for slip in ("Low", "ｌｏｗ"):
+        slipped = replace_cells(table, "label", [0], slip)
+        assert "`spellings: keep`" in fault(load_table, tmp_path, slipped)
+        assert load_table(tmp_path, slipped, spellings="merge")[0].classes == 2
+        assert load_table(tmp_path, slipped, spellings="keep")[0].classes == 3
+
+
+def test_categories_that_are_spelled_in_two_ways(tmp_path):
+    table = TABLE.assign(town=np.resize(["Bern", "bern", "Oslo"], ROWS), unit=np.resize(["m", "M", "k"], ROWS))
+    assert "found 'Bern' and 'bern' in column 'town'" in fault(load_table, tmp_path, table)
+    town, unit = load_table(tmp_path, table, spellings="merge")[0].encoding.inputs[2:]
+    assert (town.categories, unit.categories) == (["Bern", "Oslo"], ["M", "k", "m"])
 
 
 GAPS = replace_cells(replace_cells(TABLE, "age", [5, 6], None), "town", [9], "?")

@@ -33,11 +33,11 @@ FINGERPRINTS = {
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", TABLES)
 @pytest.mark.diagonal
-@ignore(COLUMNS, "targets of table.csv are read as", "table.csv. id rises from each row")
+@ignore(COLUMNS, "targets of table.csv are read as")
 def test_the_samples_are_those_of_the_release(tmp_path, name, dtype):
     (tmp_path / "table.csv").write_text(TABLES[name]())
     settings = validate_sections(data="table.csv", nodes=2, model="linear", dtype=dtype).model_dump(mode="json")
-    del settings["data"]["missing"]
+    del settings["data"]["missing"], settings["test_may_have"]
     task = build_task(restore_experiment(settings | {"seed": 0, "root": tmp_path}), 0)
     assert task.fingerprint == FINGERPRINTS[name][DTYPES.index(dtype)]
 

@@ -14,7 +14,7 @@ from decentral.data.encoding import ColumnNotice
 from decentral.experiment.results.recorded_encoding import save_encoding
 from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.files import fault, load
-from tests.experiment.notices import COLUMNS, SAME_SAMPLES, TARGETS, ignore
+from tests.experiment.notices import COLUMNS, TARGETS, ignore
 from tests.support.combinations import for_each, for_each_row
 
 RNG = np.random.default_rng(0)
@@ -30,6 +30,7 @@ TABLE = pandas.DataFrame(
 TABLE["label"] = np.where(TABLE.age + TABLE.pressure > 180, "ill", "well")
 INPUTS = ["age", "pressure", "town", "smokes"]
 SETTINGS = {"nodes": 2, "rounds": 40, "evaluate_every": 40, "model": "linear", "algorithm": "dsgd", "topology": "ring"}
+ON_TRAINING = {"test_may_have": ["training-samples"]}
 
 
 def load_recorded(folder, section):
@@ -43,7 +44,7 @@ def load_recorded(folder, section):
 def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("table")
     TABLE.to_csv(folder / "table.csv", index=False, sep=";", decimal=",", encoding="cp1250")
-    with pytest.warns(UserWarning, match="are training samples too"), pytest.warns(ColumnNotice, match=r"table\.csv: "):
+    with pytest.warns(ColumnNotice, match=r"table\.csv: "):
         return load_recorded(folder, {"name": "table.csv", "test": "table.csv", "encoding": "cp1250"})
 
 
@@ -118,7 +119,7 @@ def test_wrong_rows_are_refused(data, rows, message):
     assert message in fault(data.encoding.encode, rows)
 
 
-@ignore(COLUMNS, SAME_SAMPLES)
+@ignore(COLUMNS)
 def test_images_and_classes_that_are_numbers(tmp_path):
     images, labels = RNG.integers(256, size=(8, 5, 6, 3), dtype=np.uint8), np.resize([-1, 4], 8)
     np.savez(tmp_path / "a.npz", x_train=images, y_train=labels, x_test=images[:2], y_test=labels[:2])
@@ -128,13 +129,13 @@ def test_images_and_classes_that_are_numbers(tmp_path):
     assert "found outputs of shape (3, 3); required: (rows, 2)" in fault(data.encoding.decode, torch.eye(3))
 
 
-@ignore(COLUMNS, SAME_SAMPLES, TARGETS)
+@ignore(COLUMNS, TARGETS)
 def test_a_model_applies_to_raw_rows_without_its_table(tmp_path, monkeypatch, decentral):  # noqa: F811
     """Means, deviations and categories were in neither the run folder nor the exported file."""
     monkeypatch.chdir(tmp_path)
     TABLE.to_csv("table.csv", index=False)
     TABLE[:50].to_csv("test.csv", index=False)
-    api.simulate(SETTINGS, data={"name": "table.csv", "test": "test.csv"}, out="run")
+    api.simulate(SETTINGS, data={"name": "table.csv", "test": "test.csv"}, out="run", **ON_TRAINING)
     (tmp_path / "table.csv").unlink()
     run = api.RunResult("run")
     assert (run.predict("test.csv") == TABLE.label[:50]).mean() == run.curves["accuracy"][-1] > 0.9
@@ -155,14 +156,16 @@ def mean_error(outputs, targets):
 
 
 @pytest.mark.parametrize("unit", [1e-5, 1, 1e6])
-@ignore(COLUMNS, SAME_SAMPLES, TARGETS)
+@ignore(COLUMNS, TARGETS)
 @pytest.mark.long_except("1000000.0")
 def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
     """Targets in the hundreds diverged with the default learning rate, since they were not scaled."""
     table = TABLE[["age"]].assign(price=unit * (3.3 * TABLE.age + 100 + RNG.normal(size=120)))
     table.to_csv(tmp_path / "table.csv", index=False)
     data = {"name": str(tmp_path / "table.csv"), "test": str(tmp_path / "table.csv"), "label": "price"}
-    run = api.simulate(SETTINGS, data=data, model="mlp", metric=f"{__name__}:mean_error", out=tmp_path / "run")
+    run = api.simulate(
+        SETTINGS, data=data, model="mlp", metric=f"{__name__}:mean_error", out=tmp_path / "run", **ON_TRAINING
+    )
     errors = run.predict(table) - table.price
     assert errors.std() < 0.2 * table.price.std()
     assert run.curves["test_loss"][-1] == pytest.approx((errors**2).mean() / 2, rel=1e-3)

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from decentral.config.loading import validate_sections
 from decentral.data.readers import libsvm
 from decentral.errors import ConfigError
+from decentral.experiment.training.task import build_task
 from tests.data.files import load
 from tests.support.combinations import for_each_row
 
@@ -41,7 +43,7 @@ def test_samples_are_read_right(
 ) -> None:
     monkeypatch.setattr(libsvm, "CHUNK_LINES", 3)
     (tmp_path / "train").write_bytes(save(text))
-    data = load(tmp_path, {"name": "libsvm", "file": "train"})
+    data = load(tmp_path, {"name": "libsvm", "file": "train", "test_fraction": 0})
     assert torch.equal(data.tensors[0], INPUTS)
     assert (data.tensors[1].tolist(), data.classes) == ([1, 0, 0, 1], 2)
     assert torch.equal(data.tensors[2], INPUTS)
@@ -86,8 +88,22 @@ def test_a_faulty_file_is_refused(content: bytes, message: str, tmp_path: Path) 
 def test_a_label_of_the_test_file_alone_is_refused(tmp_path: Path) -> None:
     (tmp_path / "train").write_text(SIGNED)
     (tmp_path / "test").write_text("0 1:1\n")
-    with pytest.raises(ConfigError, match="found the label 0, which train does not have"):
-        load(tmp_path, {"name": "libsvm", "file": "train", "test": "test"})
+    data = {"name": "libsvm", "file": tmp_path / "train", "test": tmp_path / "test"}
+    with pytest.raises(ConfigError, match="have a class that no training sample has, such as '0'"):
+        build_task(validate_sections(data=data), 0)
+
+
+def test_without_a_test_file_samples_are_held_out(tmp_path: Path) -> None:
+    """Models were scored on their training samples: 100 % on noise."""
+    (tmp_path / "train").write_text("".join(f"{row % 2} 1:{row}\n" for row in range(100)))
+    inputs, _, test_inputs, test_targets = load(tmp_path, {"name": "libsvm", "file": "train"}).tensors
+    assert sorted(torch.cat([inputs, test_inputs]).flatten().tolist()) == list(range(100))
+    assert test_targets.bincount().tolist() == [10, 10]
+    asked = validate_sections(data={"name": "libsvm", "file": tmp_path / "train", "test_fraction": 0})
+    assert len(build_task(asked, 0).data.test_targets) == 100
+    (tmp_path / "two").write_text("0 1:1\n1 1:2\n")
+    with pytest.raises(ConfigError, match="too few samples of each label to hold out any"):
+        load(tmp_path, {"name": "libsvm", "file": "two"})
 
 
 @for_each_row("name", ["./a9a", "a9a.txt", "a9a.bz2"])

@@ -10,7 +10,7 @@ import torch
 
 from decentral.errors import Notice
 from tests.data.files import fault, load
-from tests.experiment.notices import COLUMNS, SAME_SAMPLES, ignore
+from tests.experiment.notices import COLUMNS, ignore
 from tests.support.combinations import for_each_row
 
 ROWS = 60
@@ -216,7 +216,7 @@ CLASSES = np.arange(20) % 4
     ],
     ids=["keras", "capitals", "X y", "data labels", "medmnist", "text"],
 )
-@ignore(COLUMNS, SAME_SAMPLES)
+@ignore(COLUMNS)
 def test_arrays_are_found_by_their_usual_names(tmp_path, arrays, shape, tests):
     np.savez_compressed(tmp_path / "arrays.npz", **arrays)
     data = load(tmp_path, "arrays.npz")
@@ -286,7 +286,7 @@ def save_dataset(folder, columns, features, parts=2):
 KINDS = {"label": {"names": ["cat", "dog"], "_type": "ClassLabel"}}
 
 
-@ignore(COLUMNS, SAME_SAMPLES)
+@ignore(COLUMNS)
 def test_saved_data_sets_of_hugging_face_are_read(tmp_path):
     columns = {"x": [[1.0, number] for number in range(20)], "z": [3, 7, 4, 4] * 5, "label": [0, 1] * 10}
     save_dataset(tmp_path / "saved", columns, KINDS)

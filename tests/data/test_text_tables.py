@@ -136,11 +136,11 @@ def test_a_late_thousand_among_decimal_commas(tmp_path):
     assert read(tmp_path, "a;b\n" + "0,25;0,5\n" * 300 + "1.200;1,200\n")["a"][300:] == [1200]
 
 
-def test_numbers_that_can_be_read_in_two_ways_are_reported(tmp_path):
-    with pytest.warns(Notice, match="1,002 in column 'a' is read as 1.002"):
-        assert read(tmp_path, "a;b\n1,002;1\n2,459;2\n")["a"] == [1.002, 2.459]
-    with pytest.warns(Notice, match="1,002 in column 'a' is read as 1002"):
-        assert read(tmp_path, "a\tb\n1,002\t1\n2,459\t2\n")["a"] == [1002, 2459]
+@for_each_row(("separator", "values"), [(";", [1.002, 2.459]), ("\t", [1002, 2459])])
+def test_numbers_that_can_be_read_in_two_ways_are_marked(tmp_path, separator, values):
+    """Their values are those that stored runs were trained on."""
+    assert read(tmp_path, "a;b\n1,002;1\n2,459;2\n".replace(";", separator))["a"] == values
+    assert read_text_table(tmp_path / "table.csv").ambiguous == {"a": (0, "1,002")}
 
 
 def test_a_first_sample_with_empty_fields_is_no_title(tmp_path):

@@ -245,7 +245,7 @@ def test_samples_with_a_fault_are_refused(monkeypatch, sample, message):
 def test_samples_may_name_their_parts(monkeypatch):
     points = Wrong(lambda index: {"image": torch.ones(3), "label": index % 2})
     monkeypatch.setattr(datasets, "load", lambda: (points, points))
-    task, _ = build()
+    task, _ = build(test_may_have=["training-samples"])
     assert (task.data.sample_shape, task.data.classes) == ((3,), 2)
 
 
@@ -260,7 +260,7 @@ def test_masks_whose_first_samples_have_all_classes_may_ignore_pixels(monkeypatc
     images.classes = ["road", "other"]
     monkeypatch.setattr(datasets, "load", lambda: (images, images))
     monkeypatch.setattr(datasets, "segment", lambda: torch.nn.Conv2d(1, 2, 1), raising=False)
-    task, _ = build(model=f"{MODULE}:segment")
+    task, _ = build(model=f"{MODULE}:segment", test_may_have=["training-samples"])
     assert (task.data.classes, task.data.ignored) == (2, 255)
     void = read_image(0)
     images.sample = lambda index: void

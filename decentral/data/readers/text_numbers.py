@@ -61,9 +61,10 @@ class TextColumn:
         """Return those of point and comma that some number shows to be its decimal sign, such as 2,5 or 1.234.567."""
         return find_decimal_signs(lambda sign, pattern: self.contains(sign) and self._find(pattern) is not None)
 
-    def find_ambiguous(self) -> str | None:
-        """Return the first number whose value depends on the decimal sign; None if there is none."""
-        return self._find(AMBIGUOUS) if self.contains(".,") else None
+    def find_ambiguous(self) -> tuple[int, str] | None:
+        """Return row and text of the first number whose value depends on the decimal sign; None if there is none."""
+        cell = self._find(AMBIGUOUS) if self.contains(".,") else None
+        return None if cell is None else (pc.index(self._bare, cell).as_py(), cell)
 
     def _find(self, pattern: str) -> str | None:
         for cells in (self._bare[:PROBES], self._bare):

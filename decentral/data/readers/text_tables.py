@@ -35,7 +35,7 @@ from decentral.data.readers import earlier_tables
 from decentral.data.readers.arrow_tables import limit_memory
 from decentral.data.readers.text_cells import Floats, drop_empty_rows, split_cells
 from decentral.data.readers.text_numbers import FloatColumn, TextColumn, are_plain_floats
-from decentral.data.table import Array, Dialect, Table
+from decentral.data.table import Array, Dialect, Table, is_text
 from decentral.errors import ConfigError, Notice
 
 
@@ -47,8 +47,21 @@ class Expected(NamedTuple):
     dialect: Dialect | None
 
 
+class _Decimals(NamedTuple):
+    """The decimal signs of a table."""
+
+    of_table: str | None
+    of_columns: dict[str, str]
+    ambiguous: dict[str, tuple[int, str]]  # as in `Table`
+
+
 def read_text_table(
-    path: Path, encoding: str | None = None, expected: Expected | None = None, *, is_earlier: bool = False
+    path: Path,
+    encoding: str | None = None,
+    expected: Expected | None = None,
+    *,
+    is_earlier: bool = False,
+    decimal: str | None = None,
 ) -> Table:
     """Read the table in a text file, gzipped or not.
 
@@ -57,6 +70,7 @@ def read_text_table(
         encoding: encoding of the text; found from it if None.
         expected: what is known of the file; None for a training table.
         is_earlier: whether to read it by the rules of `earlier_tables`.
+        decimal: the decimal sign of columns whose numbers show none; found from the others if None.
 
     Raises:
         ConfigError: the file cannot be read, is no table, or has a row of another length.
@@ -64,12 +78,14 @@ def read_text_table(
     """
     with limit_memory(path):
         try:
-            return _read_table(path, encoding, expected, is_earlier)
+            return _read_table(path, encoding, expected, is_earlier, decimal)
         except (ValueError, csv.Error) as error:
             raise ConfigError(f"{path}: {str(error).splitlines()[0][:300]}") from error
 
 
-def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_earlier: bool) -> Table:
+def _read_table(
+    path: Path, encoding: str | None, expected: Expected | None, is_earlier: bool, decimal: str | None
+) -> Table:
     content, encoding = _read_utf8(path, encoding, expected)
     content, separator = _choose_separator(content, expected)
     rows = list(islice(split_rows(content, separator), SAMPLE_ROWS))
@@ -88,7 +104,7 @@ def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_
         for name, column in zip(names, drop_empty_rows(cells[: layout.width]), strict=True)
     }
     del cells  # the text of each column is freed once it is converted
-    converted, decimal = _convert_columns(columns, path, separator, expected, is_earlier)
+    converted, decimals = _convert_columns(columns, separator, expected, is_earlier, decimal)
     converted = converted if plain is None else dict(zip(names, plain, strict=True))
     titles = rows[: layout.first - (layout.names is not None)]
     return Table(
@@ -97,7 +113,8 @@ def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_
         _build_line_finder(path, encoding, expected, layout),
         has_names=layout.names is not None,
         notes=tuple(f"line {title.line}, a title" for title in titles),
-        dialect=Dialect(encoding, separator, decimal),
+        dialect=Dialect(encoding, separator, decimals.of_table),
+        ambiguous={name: found for name, found in decimals.ambiguous.items() if not is_text(converted[name])},
     )
 
 
@@ -165,45 +182,50 @@ def _is_margin(name: str, values: Array) -> bool:
 
 
 def _convert_columns(
-    columns: dict[str, TextColumn], path: Path, separator: str | None, expected: Expected | None, is_earlier: bool
-) -> tuple[dict[str, Array], str | None]:
-    """Convert and empty `columns`; return also the decimal sign of the table."""
+    columns: dict[str, TextColumn],
+    separator: str | None,
+    expected: Expected | None,
+    is_earlier: bool,
+    given: str | None,
+) -> tuple[dict[str, Array], _Decimals]:
+    """Convert and empty `columns`; return also the decimal signs, of which the user may have `given` the table's."""
     texts = expected.texts if expected else ()
     numeric = [name for name, column in columns.items() if name not in texts and column.may_be_numbers]
     dialect = expected.dialect if expected else None
     known = dialect.decimal if dialect and dialect.separator == separator else None
     if is_earlier:
-        decimal: str | None = known or earlier_tables.find_decimal([columns[name] for name in numeric], separator)
-        decimals = dict.fromkeys(numeric, decimal or ".")
+        decimal = known or earlier_tables.find_decimal([columns[name] for name in numeric], separator)
+        decimals = _Decimals(decimal, dict.fromkeys(numeric, decimal), {})
     else:
-        decimal, decimals = _find_decimals({name: columns[name] for name in numeric}, path, separator, known)
+        decimals = _find_decimals({name: columns[name] for name in numeric}, separator, known, given)
     converted = {}
     for name in list(columns):
         column = columns.pop(name)
-        numbers = column.parse_numbers(decimals[name], groups_zero=is_earlier) if name in decimals else None
+        sign = decimals.of_columns.get(name)
+        numbers = None if sign is None else column.parse_numbers(sign, groups_zero=is_earlier)
         converted[name] = column.parse_text() if numbers is None else numbers
-    return converted, decimal
+    return converted, decimals
 
 
 def _find_decimals(
-    columns: dict[str, TextColumn], path: Path, separator: str | None, known: str | None
-) -> tuple[str | None, dict[str, str]]:
+    columns: dict[str, TextColumn], separator: str | None, known: str | None, given: str | None
+) -> _Decimals:
     """Return the decimal sign of a table and of each column: what its numbers show, else what the others' do."""
+    known = given or known
     has_point, has_comma = (any(column.contains(sign) for column in columns.values()) for sign in ".,")
     if not has_comma and (not has_point or (separator != ";" and known != ",")):
-        return "." if has_point else None, dict.fromkeys(columns, ".")
+        return _Decimals("." if has_point else given, dict.fromkeys(columns, "."), {})
     shown = {name: column.find_decimal_signs() for name, column in columns.items()}
     everywhere = set().union(*shown.values())
     usual = known or ("," if separator == ";" and has_comma else ".")
-    decimal = min(everywhere) if len(everywhere) == 1 else usual
+    decimal = min(everywhere) if len(everywhere) == 1 and given is None else usual
+    ambiguous = {}
     if len(everywhere) != 1 and known is None:
         for name in (name for name in columns if len(shown[name]) != 1):
-            if (cell := columns[name].find_ambiguous()) and ("," in cell or separator == ";"):
-                number = cell.replace(",", ".") if decimal in cell else re.sub("[.,]", "", cell)
-                reading = f"{path.name}: {cell} in column {name!r} is read as {number}"
-                warnings.warn(f"{reading}; if that is wrong, save it without thousands separators", Notice, 2)
-                break
-    return decimal, {name: min(shown[name]) if len(shown[name]) == 1 else decimal for name in columns}
+            if (found := columns[name].find_ambiguous()) and ("," in found[1] or separator == ";"):
+                ambiguous[name] = found
+    of_columns = {name: min(shown[name]) if len(shown[name]) == 1 else decimal for name in columns}
+    return _Decimals(decimal, of_columns, ambiguous)
 
 
 def _build_line_finder(path: Path, encoding: str, expected: Expected | None, layout: Layout) -> Callable[[int], str]:

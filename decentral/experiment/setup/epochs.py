@@ -2,7 +2,8 @@
 
 import warnings
 
-from decentral.config import Experiment, TableFile
+from decentral.config import Experiment, OwnCode, TableFile
+from decentral.config.data import Columns
 from decentral.errors import ConfigError
 from decentral.experiment.training.task import load_experiment_data
 
@@ -17,7 +18,9 @@ def count_training_samples(experiment: Experiment) -> int:
     remedy = "give all lengths in rounds"
     if isinstance(section, TableFile) and section.is_local:
         raise ConfigError(f"found epochs, but each node knows only the length of its own table; {remedy}", section.path)
-    with warnings.catch_warnings(action="ignore"):  # the run loads the data again, and gives the same warnings
+    if isinstance(section, Columns | OwnCode):  # the file may be that of a stored run, which is not known yet
+        experiment = experiment.model_copy(update={"data": section.as_predating_checks()})
+    with warnings.catch_warnings(action="ignore"):  # the run loads the data again, and checks it then
         data = load_experiment_data(experiment, experiment.seeds[0])
     if data.stream is not None:
         raise ConfigError(f"found epochs, but {section.name} is a stream, without a length; {remedy}", section.path)

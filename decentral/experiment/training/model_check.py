@@ -25,6 +25,7 @@ from decentral.data.outputs import (
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale
 from decentral.data.text import next_character_loss
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.loss_pairing import check_pairing
 from decentral.experiment.training.loss_weights import find_class_weights
 from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
@@ -39,7 +40,8 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
         class weights.
 
     Raises:
-        ConfigError: the model does not take the samples or returns no prediction for them, or the loss fails.
+        ConfigError: the model does not take the samples or returns no prediction for them, or the loss fails or
+            compares each output with all targets.
     """
     inputs = data.train_inputs[:2]
     targets = data.train_targets[:2]
@@ -57,6 +59,8 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     prediction_format = PredictionFormat.of(data.loss, data.classes)
     for outputs in results:
         _check_prediction(outputs, targets, data, section, experiment)
+    if is_own_data and not experiment.predates_checks:
+        check_pairing(results[0], data, experiment)
     if data.classes is not None:
         targets = targets.where(targets != data.ignored, 0)
     takes_prediction = _check_loss(results, targets, data, prediction_format, experiment)

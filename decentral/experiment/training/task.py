@@ -19,6 +19,7 @@ from decentral.data.feature_shift import FeatureShift, build_shift
 from decentral.data.minibatches import Batches, Minibatches, StoredBatches
 from decentral.data.orders import NamedOrder
 from decentral.data.origins import add_sites
+from decentral.data.split_checks import check_split
 from decentral.data.stored_samples import CPU, StoredColumn
 from decentral.data.streams import StreamBatches
 from decentral.data.text_files import Paths, list_texts, load_texts
@@ -295,6 +296,7 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         MissingEnvironmentError: a package for the data is missing.
     """
     loaded = data or load_experiment_data(experiment, seed)
+    check_split(loaded, experiment)
     _report_targets(loaded, experiment)
     if validation is not None:
         loaded = hold_out_validation(loaded, validation, seed, experiment.data.path)

@@ -17,7 +17,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.notices import BATCH_NORM, SAME_SAMPLES, TARGETS, ignore
+from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
 
 NODES = 3
 OWN = """\
@@ -44,13 +44,13 @@ def widths():
 
 def samples():
     x = torch.from_numpy(np.random.normal(size=(30, 2)))
-    return x, x.sum(1), x, x.sum(1)
+    return x, x.sum(1), -x, -x.sum(1)
 
 
 def dealt():
     x = torch.arange(30.0)[:, None]
     shards = torch.from_numpy(np.random.permutation(30)).chunk(3)
-    return Data(x, x, x, x, half_mean_squared_error, None, shards=shards)
+    return Data(x, x, x + 0.5, x + 0.5, half_mean_squared_error, None, shards=shards)
 """
 GRAPHS = {
     "weights": """\
@@ -114,7 +114,7 @@ def run_each(ready: list[PreparedRun], observe: Callable[[Evaluation], None]) ->
     ],
     ids=["weights", "schedule", "shapes", "samples", "shards"],
 )
-@ignore(SAME_SAMPLES, TARGETS)
+@ignore(TARGETS)
 def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections: dict[str, Any], fault: str) -> None:
     """The ranks used to wait for neighbors that they alone had, or to average with weights of their own."""
     with pytest.raises(ConfigError, match=rf"node \d {fault}.*seed all random number generators"):

@@ -58,7 +58,7 @@ def test_each_site_scores_the_averaged_model_and_the_method_alone_on_its_own_row
     for site, rows in enumerate(tests):
         write_rows(file.parent / f"test-{site}.csv", rows)
     data = {"name": "site-{node}.csv", "test": "test-{node}.csv"}
-    run = simulate(file, data=data)
+    run = simulate(file, data=data, test_may_have=["training-samples"])
     last = run.evaluations[-1]
     right = [sum(run.predict(rows) == [row["label"] for row in rows]) for rows in tests]
     assert [site.together.accuracy * site.test_samples for site in last.sites] == pytest.approx(right)
