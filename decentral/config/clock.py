@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from decentral.config.matrix_source import MatrixSource
-from decentral.config.networks import Bandwidth, GraphName, Latency, LinkSettings, LinkValues, Preset
+from decentral.config.networks import Bandwidth, Decimal, GraphName, Latency, LinkSettings, LinkValues, Preset
 from decentral.config.section import ByName, NameShorthand, Section
 
 
@@ -140,9 +140,12 @@ class Clock(LinkSettings):
     rates: MatrixSource | None = None
     """Matrix of bandwidths such as 100mbit, or its CSV file: a row for each sender, a column for each receiver. The
     diagonal gives the nodes' uplinks; a single value sets all uplinks. An empty cell takes the value of the opposite
-    direction, or else that of the keys above."""
+    direction, or else that of the keys above, which must be given if a file has such cells."""
     latencies: MatrixSource | None = None
     """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form; or one value for all links."""
+    decimal: Decimal = None
+    """Decimal separator of the files of `rates` and `latencies`; needed only if no number shows it, as 1,250 does
+    not."""
     preset: Preset | None = None
     """A built-in network; `rates` and `latencies` override its values."""
     links: list[LinkTime] = Field([])

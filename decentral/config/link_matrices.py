@@ -3,10 +3,19 @@
 import csv
 import warnings
 from collections.abc import Sequence
+from itertools import combinations
 from math import inf
 from pathlib import Path
 
-from decentral.config.link_tables.cells import Entry, Links, MissingUnitError, choose_decimal_sign, is_value, parse_cell
+from decentral.config.link_tables.cells import (
+    AmbiguousNumberError,
+    Entry,
+    Links,
+    MissingUnitError,
+    choose_decimal_sign,
+    is_value,
+    parse_cell,
+)
 from decentral.config.link_tables.lists import find_pair_columns, is_host_list, read_hosts, read_pairs
 from decentral.config.link_tables.matrices import read_square
 from decentral.config.link_tables.quantities import (
@@ -25,27 +34,34 @@ from decentral.errors import ConfigError, Notice
 __all__ = [
     "LATENCIES",
     "RATES",
+    "AmbiguousNumberError",
     "Quantity",
     "describe_matrix",
+    "find_gaps",
     "is_value",
     "read_matrix",
 ]
 
 
-def read_matrix(source: MatrixSource, quantity: Quantity, nodes: int, folder: Path = Path()) -> Matrix:
+def read_matrix(
+    source: MatrixSource, quantity: Quantity, nodes: int, folder: Path = Path(), decimal: str | None = None
+) -> Matrix:
     """Read a matrix, in which an empty cell has the value of the opposite direction.
 
     A file has a matrix, a line for each pair, or the rate of each host. Numbers without a unit are bits per second or
     seconds in lists; a file must name their unit.
+
+    Args:
+        decimal: the decimal sign of a file whose numbers show none.
 
     Raises:
         ConfigError: the file cannot be read or is ambiguous, the size is not that of the nodes, or a cell is invalid.
     """
     try:
         if isinstance(source, str):
-            values = _read_file(folder / Path(source).expanduser(), quantity, nodes)
+            values = _read_file(folder / Path(source).expanduser(), quantity, nodes, decimal)
         else:
-            values = _parse_links(_read_lists(source, nodes), quantity, 1.0, None, "a list")
+            values = _parse_links(_read_lists(source, nodes), quantity, 1.0, None, None)
     except OSError as error:
         raise ConfigError(f"{source}: cannot be read ({error.strerror}); give a CSV file with a matrix") from error
     except UnicodeDecodeError as error:
@@ -55,6 +71,17 @@ def read_matrix(source: MatrixSource, quantity: Quantity, nodes: int, folder: Pa
     except ValueError as error:
         raise ConfigError(f"{source}: {error}" if isinstance(source, str) else str(error)) from error
     return [[values.get((i, j), values.get((j, i))) for j in range(nodes)] for i in range(nodes)]
+
+
+def find_gaps(matrix: Matrix) -> list[tuple[int, int]]:
+    """Return the cells (i, j) with i <= j that a file has left empty among the others of their kind.
+
+    A file that has any link is a table of links, whose diagonal is optional. One that has only uplinks lists hosts.
+    """
+    pairs = list(combinations(range(len(matrix)), 2))
+    uplinks = [(node, node) for node in range(len(matrix))]
+    has_links, has_uplinks = (any(matrix[i][j] is not None for i, j in cells) for cells in (pairs, uplinks))
+    return [(i, j) for i, j in (uplinks if has_uplinks and not has_links else pairs) if matrix[i][j] is None]
 
 
 def describe_matrix(matrix: Matrix, quantity: Quantity) -> str:
@@ -80,13 +107,13 @@ def _read_lists(lists: Sequence[Cell | list[Cell]], nodes: int) -> Links:
     return Links(cells)
 
 
-def _read_file(path: Path, quantity: Quantity, nodes: int) -> dict[tuple[int, int], float]:
+def _read_file(path: Path, quantity: Quantity, nodes: int, decimal: str | None) -> dict[tuple[int, int], float]:
     """Return the values of a file by sender and receiver."""
     sheet = read_sheet(decode(path.read_bytes()), nodes)
     if columns := find_pair_columns(sheet, nodes):
         links = read_pairs(sheet, columns, quantity, nodes, path.name)
     elif is_host_list(sheet, nodes):
-        links = read_hosts(sheet, quantity, nodes, path.name)
+        links = read_hosts(sheet, quantity, nodes)
     else:
         links = read_square(sheet, nodes)
     headings = [links.heading, *sheet.notes]
@@ -94,7 +121,7 @@ def _read_file(path: Path, quantity: Quantity, nodes: int) -> dict[tuple[int, in
     has_other_columns = columns is not None and sheet.width > 3 and quantity.has_unit_in(links.heading)
     factor = find_common_factor(quantity, [links.heading] if has_other_columns else headings)
     try:
-        values = _parse_links(links, quantity, factor, sheet.separator, path.name)
+        values = _parse_links(links, quantity, factor, sheet.separator, decimal)
     except MissingUnitError as error:
         raise ValueError(f"{error}{_explain_missing_unit(quantity, ' ; '.join(headings))}") from error
     if quantity is LATENCIES and are_round_trips(links.heading, sheet.notes):
@@ -106,10 +133,10 @@ def _read_file(path: Path, quantity: Quantity, nodes: int) -> dict[tuple[int, in
 
 
 def _parse_links(
-    links: Links, quantity: Quantity, factor: float | None, separator: str | None, source: str
+    links: Links, quantity: Quantity, factor: float | None, separator: str | None, given: str | None
 ) -> dict[tuple[int, int], float]:
     """Return the values of the cells that have one."""
-    decimal = choose_decimal_sign(list(links.cells.values()), separator, source)
+    decimal = choose_decimal_sign(list(links.cells.values()), separator, given)
     values = {}
     for (sender, receiver), cell in links.cells.items():
         value = parse_cell(cell, quantity, factor, decimal, is_own=sender == receiver)

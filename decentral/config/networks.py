@@ -1,6 +1,6 @@
 """The keys by which `clock` and `transport.emulate` describe a network: values, matrices, links, or a preset's name."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +12,7 @@ from pydantic import BeforeValidator, Field, PrivateAttr
 
 from decentral.config.matrix_source import Matrix, MatrixSource
 from decentral.config.section import Section
+from decentral.config.text_spellings import DECIMAL_SIGNS
 from decentral.config.topology import Topology
 from decentral.errors import ConfigError, locate_at, suggest_name
 
@@ -94,6 +95,7 @@ def _parse_value(key: str, raw: Any) -> Any:
 Bandwidth = Annotated[Annotated[float, Field(gt=0)] | None, BeforeValidator(partial(_parse_value, "rates"))]
 Latency = Annotated[float, Field(ge=0), BeforeValidator(partial(_parse_value, "latencies"))]
 GraphName = str | dict[str, Any] | None
+Decimal = Literal["point", "comma"] | None
 
 
 class LinkValues(Section):
@@ -102,11 +104,9 @@ class LinkValues(Section):
     between: tuple[int, int]
     """The two nodes."""
     latency_s: Latency = 0.0
-    """Seconds that a message takes one way, or a time such as 10ms. By default an edge of a `network` keeps its own
-    latency."""
+    """Seconds that a message takes one way, or a time such as 10ms. By default the link keeps its latency."""
     rate_bit_s: Bandwidth = None
-    """Bits per second, or a bandwidth such as 100mbit. By default an edge of a `network` keeps its own bandwidth, and
-    other links are unlimited."""
+    """Bits per second, or a bandwidth such as 100mbit. By default the link keeps its bandwidth."""
 
 
 class LinkSettings(Section):
@@ -117,6 +117,7 @@ class LinkSettings(Section):
         preset: Preset | None = None
         rates: MatrixSource | None = None
         latencies: MatrixSource | None = None
+        decimal: Decimal = None
         rate_bit_s: float | None = None
         latency_s: float = 0.0
         node_rate_bit_s: float | None = None
@@ -135,6 +136,11 @@ class LinkSettings(Section):
         copy._topology = None
         return copy
 
+    def as_predating_checks(self) -> Self:
+        section = super().as_predating_checks()
+        section._topology = self._topology and self._topology.as_predating_checks()
+        return section
+
     @property
     def has_own_links(self) -> bool:
         """Whether the section gives any bandwidth or latency."""
@@ -147,11 +153,12 @@ class LinkSettings(Section):
             ConfigError: a value or a file is invalid, or of another number of nodes.
         """
         matrices = {}
+        decimal = "." if self.predates_checks else DECIMAL_SIGNS.get(self.decimal)
         for place, key in enumerate(("rates", "latencies")):
             if (source := getattr(self, key)) is None and self.preset is None:
                 continue
             with locate_at((*self.path, key)):
-                matrix = _read_matrix(source, key, nodes, folder)
+                matrix = _read_matrix(source, key, nodes, folder, decimal)
             if self.preset is not None:
                 link = PRESETS[self.preset]
                 matrix = [
@@ -160,6 +167,28 @@ class LinkSettings(Section):
                 ]
             matrices[key] = matrix
         return matrices
+
+    def check_files(self, nodes: int, folder: Path, needs: Callable[[str, int, int], bool]) -> None:
+        """Raise ConfigError if a file of `rates` or `latencies` lacks a value that no other key gives.
+
+        Args:
+            needs: called as needs(key, i, j); tells whether the link between two nodes takes a value from that key.
+        """
+        from decentral.config.link_matrices import find_gaps, is_value
+
+        sources = {"rates": self.rates, "latencies": self.latencies}
+        files = {key: source for key, source in sources.items() if isinstance(source, str) and not is_value(source)}
+        if self.predates_checks or not files:
+            return
+        matrices = self.read_matrices(nodes, folder)
+        listed = {pair: link.model_fields_set for pair, link in self.map_links(nodes).items()}
+        for key, file in files.items():
+            gaps = [(i, j) for i, j in find_gaps(matrices[key]) if i == j or needs(key, i, j)]
+            is_of_hosts = any(i == j for i, j in gaps)
+            default_key = "latency_s" if key == "latencies" else "node_rate_bit_s" if is_of_hosts else "rate_bit_s"
+            gaps = [pair for pair in gaps if default_key not in listed.get(pair, ())]
+            if gaps and default_key not in self.model_fields_set:
+                raise ConfigError(f"{file}: {_describe_gaps(gaps, key, default_key)}", (*self.path, key))
 
     def map_links(self, nodes: int) -> dict[tuple[int, int], Any]:
         """Return the entries of `links` by sender and receiver; raise ConfigError if one names no two nodes."""
@@ -180,13 +209,14 @@ class LinkSettings(Section):
         """Return a function that finds the link from a sender to a receiver, or the uplink of a node to itself.
 
         An entry of `links` comes first, then a cell of the matrices, then the value that an edge has, and last the
-        section's common value. On a graph, that holds for each value; else an entry has its own defaults.
+        section's common value.
 
         Args:
             matrices: from `read_matrices`.
             edges: the links of a graph's edges, in both directions.
         """
         listed = self.map_links(nodes)
+        replaces_link = self.predates_checks and edges is None  # an entry then had no limit and no latency by default
 
         def find_unlisted(sender: int, receiver: int) -> Link:
             common = (self.node_rate_bit_s or inf, 0.0) if sender == receiver else self.common_link
@@ -200,9 +230,9 @@ class LinkSettings(Section):
             link = listed.get((sender, receiver))
             if link is None:
                 return rate, latency_s
-            if edges is None or "rate_bit_s" in link.model_fields_set:
+            if replaces_link or "rate_bit_s" in link.model_fields_set:
                 rate = link.rate_bit_s or inf
-            if edges is None or "latency_s" in link.model_fields_set:
+            if replaces_link or "latency_s" in link.model_fields_set:
                 latency_s = link.latency_s
             return rate, latency_s
 
@@ -245,6 +275,8 @@ class Network(LinkSettings):
     """Bandwidth of each node's uplink, such as 100mbit; or a matrix or its CSV file, as in `clock.rates`."""
     latencies: MatrixSource | None = None
     """One-way latency of all links, such as 10ms; or a matrix or its CSV file."""
+    decimal: Decimal = None
+    """Decimal separator of these files, as in `clock.decimal`."""
     network: GraphName = None
     """Which pairs of nodes have a link, as in `clock.network`. In a script, give the graph's file here."""
     rate_bit_s: Bandwidth = None
@@ -274,9 +306,9 @@ def _read_value(text: str | None, quantity: "Quantity") -> float | None:
     return read_matrix([[None, text], [None, None]], quantity, 2)[0][1]
 
 
-def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path) -> Matrix:
+def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path, decimal: str | None) -> Matrix:
     """Read a matrix. One value is the bandwidth of each uplink, or the latency of each link."""
-    from decentral.config.link_matrices import is_value, read_matrix
+    from decentral.config.link_matrices import AmbiguousNumberError, is_value, read_matrix
 
     quantity = _find_quantity(key)
     if isinstance(source, str) and not is_value(source):
@@ -287,7 +319,22 @@ def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path
         value = _read_value(source, quantity)
         on, off = (value, None) if key == "rates" else (None, value)
         return [[on if i == j else off for j in range(nodes)] for i in range(nodes)]
-    return read_matrix(source, quantity, nodes, folder)
+    try:
+        return read_matrix(source, quantity, nodes, folder, decimal)
+    except ConfigError as error:
+        if isinstance(source, str) and isinstance(error.__cause__, AmbiguousNumberError):
+            raise ConfigError(f"{error}; or set `decimal: point` or `decimal: comma` beside `{key}`") from error
+        raise
+
+
+def _describe_gaps(gaps: Sequence[tuple[int, int]], key: str, default_key: str) -> str:
+    """Return the error for cells that a file of `rates` or `latencies` lacks."""
+    first, second = gaps[0]
+    place = f"for node {first}" if first == second else f"between the nodes {first} and {second}"
+    place += f" (and {len(gaps) - 1:,} more)" if len(gaps) > 1 else ""
+    quantity, examples = ("bandwidth", "100mbit or unlimited") if key == "rates" else ("latency", "10ms or 0")
+    remedy = f"add it, or set `{default_key}` beside `{key}` for all that it lacks, such as {examples}"
+    return f"found no {quantity} {place}; {remedy}"
 
 
 def _expand(raw: Any) -> Any:

@@ -10,7 +10,7 @@ from decentral import config
 from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.seeding import build_turn_generator
 from decentral.topology.canonical_order import order_nodes
-from decentral.topology.consensus_check import check_consensus, is_disconnected
+from decentral.topology.consensus_check import check_connected, check_consensus
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.link_keys import take_link_keys
@@ -182,12 +182,8 @@ def _build_with_user_schedule(
                 f"turn {number} of {raw.source} has different edges on each call, but every node must get the same "
                 "edges; draw from a generator that is seeded by the turn"
             )
-    if is_disconnected(checked):
-        warnings.warn(
-            f"{raw.source}: the edges of its first {CHECKED_TURNS} turns together do not connect all nodes, which "
-            "may never agree; let schedule use more of build's edges",
-            stacklevel=2,
-        )
+    if not section.predates_checks:
+        check_connected(checked, graph_of, raw.source)
     return checked, Topology(section.name, links, AperiodicSchedule(lambda number: weigh(graph_of(number)), kind))
 
 

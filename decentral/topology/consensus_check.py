@@ -1,5 +1,7 @@
 """Check that gossip leads to consensus: nodes that keep no weight of their own may only pass models on."""
 
+from collections.abc import Callable, Sequence
+
 import networkx as nx
 import numpy as np
 from scipy.sparse import coo_array, csr_array
@@ -7,6 +9,12 @@ from scipy.sparse.csgraph import connected_components, dijkstra
 
 from decentral.errors import ConfigError
 from decentral.topology.schedule import TopologySchedule
+
+CONNECTING_TURNS = 2048
+"""Number of turns within which a schedule without a period must connect all nodes, or still bring new edges."""
+
+SEARCHED_NODES = 1 << 14
+"""Nodes in all turns together, after which new edges are enough: building that many takes a noticeable time."""
 
 
 def check_consensus(schedule: TopologySchedule) -> None:
@@ -31,11 +39,30 @@ def check_consensus(schedule: TopologySchedule) -> None:
         )
 
 
-def is_disconnected(turns: list[nx.Graph]) -> bool:
-    """True if the edges of all turns do not connect all nodes, and the later half of the turns adds none."""
-    half = len(turns) // 2
-    first, union = (nx.compose_all([turn.to_directed() for turn in part]) for part in (turns[:half], turns))
-    return first.size() == union.size() and not nx.is_strongly_connected(union)
+def check_connected(first: Sequence[nx.Graph], graph_of: Callable[[int], nx.Graph], source: str) -> None:
+    """Check that the turns of a schedule without a period connect all nodes.
+
+    Args:
+        first: the graphs of the first turns.
+        graph_of: returns the graph of a later turn.
+
+    Raises:
+        ConfigError: CONNECTING_TURNS turns do not connect them, and the later half of these adds no edge.
+    """
+    union = nx.compose_all([turn.to_directed() for turn in first])
+    turns = len(first)
+    while not nx.is_strongly_connected(union):
+        edges = union.size()
+        for number in range(turns, 2 * turns):
+            union.add_edges_from(graph_of(number).to_directed(as_view=True).edges)
+        turns *= 2
+        if union.size() > edges and turns * len(union) >= SEARCHED_NODES:
+            return  # a large graph whose edges come slowly
+        if union.size() == edges and turns >= CONNECTING_TURNS:
+            raise ConfigError(
+                f"{source}: the edges of its first {turns:,} turns together do not connect all nodes, so their models "
+                "never agree; let schedule use more of build's edges"
+            )
 
 
 def _unroll_turns(matrices: list[csr_array]) -> csr_array:

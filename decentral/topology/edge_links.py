@@ -1,12 +1,14 @@
 """Reads the `rate` (bit/s) and `latency` (seconds one way) that `link_attributes` has given the edges of a graph."""
 
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
 
+from decentral.config.networks import LinkSettings
 from decentral.errors import ConfigError
 
 LINK_ATTRIBUTES = ("rate", "latency")
@@ -52,6 +54,16 @@ def require_edge_links(graph: nx.Graph) -> LinkMatrices:
             "`topology.bandwidth.attribute`, or set `topology.bandwidth.default`, such as 100mbit"
         )
     return _build_matrices(graph)
+
+
+def check_link_files(section: LinkSettings, nodes: int, folder: Path, graph: nx.Graph | None) -> None:
+    """Raise ConfigError if a section's files lack a value for an edge that has none; without a graph, for any pair."""
+    attributes = dict(zip(("rates", "latencies"), LINK_ATTRIBUTES, strict=True))
+
+    def needs(key: str, i: int, j: int) -> bool:
+        return graph is None or (graph.has_edge(i, j) and attributes[key] not in graph.edges[i, j])
+
+    section.check_files(nodes, folder, needs)
 
 
 def name_edge(graph: nx.Graph, i: Any, j: Any) -> str:

@@ -16,7 +16,7 @@ An option that is annotated as a Path is relative to the experiment. If each nod
 import ast
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import cache
@@ -31,7 +31,7 @@ from pydantic import ValidationError
 from decentral import config
 from decentral.config import KeyPath
 from decentral.config.matrix_source import MatrixSource
-from decentral.config.networks import Network, Preset
+from decentral.config.networks import Bandwidth, Decimal, Latency, Network, Preset
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.signatures import read_signature
 from decentral.config.topology import LISTED_EDGES
@@ -123,6 +123,7 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
         except ValidationError as error:
             raise ConfigError(f"found {given}; required: a topology, such as ring", (*section.path, "graph")) from error
         inner._path = (*section.path, "graph")
+        inner = inner.as_predating_checks() if section.predates_checks else inner
         with locate_at(inner.path):
             raw = _load_raw_topology(inner, nodes, folder)
     with locate_at(section.path):
@@ -134,6 +135,7 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
             (graph,) = prepare_graphs(raw, nodes)
         file, network = options.pop("file", None), Network(**options)
         network._path = section.path
+        network = network.as_predating_checks() if section.predates_checks else network
         return Request.read(nodes, graph, network, file, folder)
 
 
@@ -143,6 +145,10 @@ def _auto(
     preset: Preset | None = None,
     rates: MatrixSource | None = None,
     latencies: MatrixSource | None = None,
+    decimal: Decimal = None,
+    rate_bit_s: Bandwidth = None,
+    node_rate_bit_s: Bandwidth = None,
+    latency_s: Latency = 0.0,
     file: Path | None = None,
 ) -> None:
     """Declare the options of `auto`."""
@@ -266,14 +272,17 @@ def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> Ra
     if path.suffix != ".py":
         section, link_keys = take_link_keys(section)
         file_graph = _read_data_file(path, section.options, section.path)
+        if file_graph.direction_doubt and not section.predates_checks:
+            raise ConfigError(f"{source}: {file_graph.direction_doubt}", section.path)
         return RawTopology([file_graph.graph], source, warnings=remarks, file=file_graph, link_keys=link_keys)
     module = _execute_file(path, section.path)
     section, link_keys = take_link_keys(section, read_signature(get_function(module, "build", section.path)).parameters)
     raw = _build_from_module(module, source, section, nodes, folder)
     remarks += [*_collect_misspelling_warnings(module, source), *raw.warnings]
-    if _is_path(section.name):  # run again as another process would, with the seeds that the file sets
+    if _is_path(section.name) and not section.predates_checks:
+        # Run it again as another process would, with the seeds that the file sets.
         again = _build_from_module(_execute_file(path, section.path), source, section, nodes, folder)
-        remarks += _collect_randomness_warnings(raw, again)
+        _check_same_edges(raw, again)
     return replace(raw, warnings=remarks, link_keys=link_keys)
 
 
@@ -333,16 +342,16 @@ def _collect_other_file_warnings(name: str, path: Path, folder: Path) -> list[Wa
     return [UserWarning(f"topology {name}: {used} is used, not {other}; to use the latter, {remedy}")]
 
 
-def _collect_randomness_warnings(raw: RawTopology, again: RawTopology) -> Iterator[Warning]:
-    """Yield a warning if a file returns other edges when it is run again."""
+def _check_same_edges(raw: RawTopology, again: RawTopology) -> None:
+    """Raise ConfigError if a file returns other edges when it is run again."""
     edges = [
         [{frozenset(edge) for edge in graph.edges} for graph in found.graphs if isinstance(graph, nx.Graph)]
         for found in (raw, again)
     ]
     if edges[0] != edges[1]:
-        yield UserWarning(
-            f"{raw.source}: build returns different edges on each call, so ranks and resumed runs have different "
-            "graphs; draw from a seeded generator"
+        raise ConfigError(
+            f"{raw.source}: build returns different edges on each call, so ranks, compared methods and resumed runs "
+            "would have different graphs; draw from a seeded generator, as with networkx's seed=0"
         )
 
 

@@ -43,6 +43,7 @@ def take_link_keys(section: config.Topology, kept: Collection[str] = ()) -> tupl
         return section, {}
     rest = config.Topology.model_construct(**{key: value for key, value in section if key not in taken})
     rest._path = section.path
+    rest._predates_checks = section.predates_checks
     return rest, {key: _read_key(value, (*section.path, key)) for key, value in taken.items() if value is not None}
 
 

@@ -75,7 +75,7 @@ class LinkSource:
 def parse_value(value: Any, quantity: Quantity, unit: str | None) -> float | None:
     """Return the bits per second or seconds of a number in `unit`, or of a text with a unit; raises as `read`."""
     cell = Entry(str(value).strip(), "")
-    decimal = choose_decimal_sign([cell], None, "") if isinstance(value, str) else "."
+    decimal = choose_decimal_sign([cell], None) if isinstance(value, str) else "."
     return parse_cell(cell, quantity, quantity.find_factor(unit) if unit else None, decimal, is_own=False)
 
 

@@ -8,12 +8,13 @@ import networkx as nx
 from pydantic import ValidationError
 
 from decentral import config
+from decentral.config.document import format_key_path
 from decentral.config.networks import ALL_PAIRS, GRAPH, Link, LinkSettings, LinkTable
 from decentral.errors import ConfigError, locate_at
 from decentral.topology import gallery
 from decentral.topology.auto.request import AUTO
 from decentral.topology.builder import merge_links
-from decentral.topology.edge_links import FAULT, read_edge_links
+from decentral.topology.edge_links import FAULT, check_link_files, read_edge_links
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.link_keys import BANDWIDTH
 from decentral.topology.raw_topology import prepare_graphs
@@ -67,9 +68,10 @@ def read_graph_links(section: LinkSettings, nodes: int, folder: Path = Path()) -
     """Return the links of a section whose network is a graph; None if all pairs are links.
 
     Raises:
-        ConfigError: the graph or a value is invalid, or the topology has no fixed graph of the nodes.
+        ConfigError: the graph or a value is invalid or missing, or the topology has no fixed graph of the nodes.
     """
     graph = find_network_graph(section, nodes, folder)
+    check_link_files(section, nodes, folder, graph)
     return None if graph is None else section.read(nodes, folder, list_edge_links(section, graph))
 
 
@@ -85,8 +87,9 @@ def find_network_graph(
         return None
     if section.network is None:
         graph = (rated or RatedGraphs(nodes, folder)).load(section.topology)
-        if graph is None or not _is_fully_rated(graph):
+        if graph is None or (section.predates_checks and not _is_fully_rated(graph)):
             return None
+        _require_all_rates(section, graph)
     else:
         topology = _select_topology(section)
         graph = _load_topology(topology, nodes, folder)
@@ -103,6 +106,15 @@ def find_network_graph(
 def name_network(section: LinkSettings) -> str:
     """Return the name in tables of the graph that is a section's network."""
     return _select_topology(section).short_name
+
+
+def _require_all_rates(section: LinkSettings, graph: nx.Graph) -> None:
+    """Raise ConfigError unless the experiment's graph, of which some edges have a bandwidth, can be the network."""
+    try:
+        read_edge_links(graph)
+    except ConfigError as error:
+        remedy = f"to ignore the graph's bandwidths, set `{format_key_path((*section.path, 'network'))}: {ALL_PAIRS}`"
+        raise ConfigError(f"{error}; {remedy}", ("topology",)) from error
 
 
 def _is_fully_rated(graph: nx.Graph) -> bool:
@@ -125,7 +137,7 @@ def _select_topology(section: LinkSettings) -> config.Topology:
     except ValidationError as error:
         raise ConfigError(f"found {given}; required: {GRAPH}, {ALL_PAIRS}, or a topology", at) from error
     topology._path = at
-    return topology
+    return topology.as_predating_checks() if section.predates_checks else topology
 
 
 def _load_topology(topology: config.Topology, nodes: int, folder: Path) -> nx.Graph:

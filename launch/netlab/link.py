@@ -112,7 +112,7 @@ def is_matrix(text: str | None) -> bool:
 def matrix(option: str, text: str, hosts: int) -> Matrix:
     """`--rate` or `--latency` as `[[1gbit, 10mbit], [10mbit, 1gbit]]`, as the diagonal alone, or as a CSV file."""
     try:
-        from decentral.config.link_matrices import LATENCIES, RATES, read_matrix
+        from decentral.config.link_matrices import LATENCIES, RATES, find_gaps, read_matrix
         from decentral.config.matrix_source import MatrixSource
         from decentral.errors import ConfigError
     except ImportError as error:
@@ -125,6 +125,11 @@ def matrix(option: str, text: str, hosts: int) -> Matrix:
         values = read_matrix(source, RATES if option == "--rate" else LATENCIES, hosts)
     except ConfigError as error:
         raise LabError(f"{option}: {error}", BAD_INPUT) from error
+    if isinstance(source, str) and (gaps := find_gaps(values)):
+        first, second = gaps[0]
+        place = f"host {first}" if first == second else f"the link between the hosts {first} and {second}"
+        nothing = "inf for no limit" if option == "--rate" else "0 for none"
+        raise LabError(f"{option}: {source}: found no value for {place}; add one, or {nothing}", BAD_INPUT)
     for value in (value for row in values for value in row if value is not None and value < inf):
         if option == "--rate":  # the same bounds as for one value
             rate(f"{value:.0f}bit")

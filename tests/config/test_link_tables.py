@@ -162,9 +162,6 @@ def test_one_list_has_rates_and_latencies(tmp_path):
     [
         ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", LATENCIES, "has round-trip times; half of each"),
         ("from,to,Mbit/s\nb,a,1\nb,c,2\na,c,3", RATES, "nodes 0 to 2 are b, a, c"),
-        ("from,to,Mbit/s\n0,1,5\n0,2,6", RATES, "has no value for 1 - 2; that means no limit"),
-        ("host,Mbit/s\na,1\nb,n/a\nc,3", RATES, "has no value for b; that means no limit"),
-        ('host,Mbit/s\na,"1,250"\nb,2\nc,3', RATES, "1,250 in line 2 is read as 1250"),
     ],
 )
 def test_a_line_says_what_was_assumed(tmp_path, text, quantity, told):

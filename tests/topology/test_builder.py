@@ -224,8 +224,14 @@ def test_a_build_that_does_not_go_with_its_schedule(tmp_path: Path, built: str, 
 
 def test_a_schedule_that_leaves_nodes_apart(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN.format(body="return [(turn % 2 * 4, turn % 2 * 4 + 1)]"))
-    with pytest.warns(UserWarning, match="first 32 turns together do not connect all nodes"):
+    with pytest.raises(ConfigError, match="first 2,048 turns together do not connect all nodes"):
         load("mine.py", 8, tmp_path)
+
+
+def test_a_schedule_may_connect_the_nodes_late(tmp_path: Path) -> None:
+    body = "return [(node, node + 1) for node in range(7) if node != 3 or turn % 100 == 99]"
+    (tmp_path / "mine.py").write_text(OWN.format(body=body))
+    assert load("mine.py", 8, tmp_path).nodes == 8
 
 
 def test_weights_by_which_nodes_never_agree() -> None:

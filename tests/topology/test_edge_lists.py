@@ -66,9 +66,8 @@ def test_the_user_says_whether_a_list_is_directed(tmp_path: Path, name: str, wri
 @for_each_row(("name", "write"), FORMATS)
 def test_a_list_with_some_edges_both_ways_looks_directed(tmp_path: Path, name: str, write: Any) -> None:
     path = written(tmp_path, name, write("0 1\n1 0\n1 2\n2 0\n"))
-    with pytest.warns(UserWarning, match="undirected, but 1 are listed in both directions and 2 in one") as caught:
+    with pytest.raises(ConfigError, match="found 1 edges in both directions and 2 in one; use `directed: true`"):
         load(path)
-    assert [warning.category for warning in caught] == [UserWarning]
     assert load(path, directed=False).edges == ((0, 1), (0, 2), (1, 2))
 
 

@@ -241,7 +241,7 @@ def test_a_graph_that_is_drawn_without_a_seed(tmp_path):
     """A simulation ran on a graph that nobody could have again."""
     text = "import networkx as nx\n{}\n\ndef build(nodes):\n    return nx.random_regular_graph(3, nodes{})\n"
     written(tmp_path, "mine.py", text.format("", ""))
-    with pytest.warns(UserWarning, match="build returns different edges on each call"):
+    with pytest.raises(ConfigError, match="build returns different edges on each call"):
         load("mine.py", 20, tmp_path)
     written(tmp_path, "mine.py", text.format("import random\nDRAWS = random.Random(0)", ", seed=DRAWS"))
     with warnings.catch_warnings():

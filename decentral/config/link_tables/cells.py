@@ -1,7 +1,6 @@
 """The cells of a table of links: values told from names, and their numbers in bits per second or seconds."""
 
 import re
-import warnings
 from collections.abc import Sequence
 from functools import lru_cache
 from math import inf
@@ -9,7 +8,6 @@ from typing import NamedTuple
 
 from decentral.config.link_tables.quantities import LATENCIES, RATES, Quantity, explain_bytes
 from decentral.config.text_spellings import AMBIGUOUS, MISSING, find_decimal_signs, is_number, parse_number
-from decentral.errors import Notice
 
 _EMPTY = MISSING | {"\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}", "--", "x"}
 _UNLIMITED = ("inf", "infinity", "unlimited", "\N{INFINITY}")
@@ -62,42 +60,35 @@ def is_value(text: str) -> bool:
     return is_empty(text) or is_amount(text)
 
 
-def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, source: str) -> str:
+def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, given: str | None = None) -> str:
     """Return the decimal sign by which numbers such as 1,250 are read: the one that the other numbers show.
 
     Args:
         separator: that of the fields of a file; None for spaces, and for lists.
-        source: name of the file, for notices.
+        given: the sign that the user states, for a table that shows none.
 
     Raises:
-        ValueError: such a number can be read in two ways.
+        AmbiguousNumberError: such a number can be read in two ways.
     """
     amounts = {amount: cell for cell in cells if (amount := split_amount(cell.text))}
     numbers = [amount.number for amount in amounts]
     shown = find_decimal_signs(lambda sign, pattern: any(sign in text and re.search(pattern, text) for text in numbers))
     if len(shown) == 1:
         return min(shown)
+    if given is not None:
+        return given
     # A table of fixed decimals has no whole numbers, and no other table has a zero as its last decimal.
     units_of_whole = {amount.unit for amount in amounts if amount.number.isdecimal() and int(amount.number)}
-    notices = []
     for amount, cell in amounts.items():
         if not re.match(AMBIGUOUS, amount.number):
             continue
-        is_beside_whole = amount.unit in units_of_whole
-        if "," in amount.number:
-            is_unclear = bool(shown) or separator != "," or not is_beside_whole
-        else:
-            is_unclear = is_beside_whole and (separator == ";" or (separator == "\t" and amount.number.endswith("0")))
-        if is_unclear:
+        is_padded = separator == "\t" and amount.unit in units_of_whole and amount.number.endswith("0")
+        if "," in amount.number or separator == ";" or is_padded:
             sign = "comma" if "," in amount.number else "point"
-            raise ValueError(
+            raise AmbiguousNumberError(
                 f"found {cell.text!r} in {cell.where}; required: a number without a {sign} that may separate "
                 f"thousands, such as {re.sub('[.,]', '', amount.number)} or {amount.number}0"
             )
-        if "," in amount.number or separator == ";":
-            notices.append(f"{source}: {amount.number} in {cell.where} is read as {parse_number(amount.number, '.'):g}")
-    if notices:
-        warnings.warn(f"{notices[0]}; if that is wrong, save it without thousands separators", Notice, stacklevel=2)
     return "."
 
 
@@ -130,6 +121,10 @@ def parse_cell(cell: Entry, quantity: Quantity, factor: float | None, decimal: s
     if factor is None and number:
         raise MissingUnitError(fault)
     return number * (factor or 1.0)
+
+
+class AmbiguousNumberError(ValueError):
+    """A number such as 1,250 may have a decimal separator, or one of thousands."""
 
 
 class MissingUnitError(ValueError):

@@ -3,7 +3,6 @@
 import re
 import warnings
 from collections.abc import Collection, Sequence
-from itertools import combinations
 
 from decentral.config.link_tables.cells import Entry, Links, is_amount, is_empty, is_value, split_amount
 from decentral.config.link_tables.names import (
@@ -102,9 +101,6 @@ def read_pairs(sheet: Sheet, columns: tuple[int, int], quantity: Quantity, nodes
             )
     if not is_numbering(names):
         warnings.warn(f"{source}: nodes 0 to {nodes - 1} are {_list_names(names)}", Notice, stacklevel=2)
-    given = {frozenset(pair) for pair, cell in cells.items() if not is_empty(cell.text)}
-    absent = [f"{names[i]} - {names[j]}" for i, j in combinations(range(nodes), 2) if frozenset((i, j)) not in given]
-    _warn_of_absent(absent, quantity, source)
     return Links(cells, heading)
 
 
@@ -158,11 +154,8 @@ def _announces_hosts(sheet: Sheet, nodes: int) -> bool:
     return not (is_title and sheet.is_square(nodes))
 
 
-def read_hosts(sheet: Sheet, quantity: Quantity, nodes: int, source: str) -> Links:
+def read_hosts(sheet: Sheet, quantity: Quantity, nodes: int) -> Links:
     """Read a table with the rate of each host's own line.
-
-    Args:
-        source: name of the file, for notices.
 
     Raises:
         ValueError: latencies are asked for, or the hosts are not the nodes.
@@ -178,18 +171,9 @@ def read_hosts(sheet: Sheet, quantity: Quantity, nodes: int, source: str) -> Lin
     names = sheet.list_column(0)
     is_numbered = sheet.width > 1 and is_numbering(names)
     values, heading = _choose_values(sheet, [0] if is_numbered or are_names(names) else [], quantity)
-    _warn_of_absent([name for name, cell in zip(names, values, strict=True) if is_empty(cell.text)], quantity, source)
     if is_numbered:
         values = [values[names.index(name)] for name in sorted(names, key=float)]
     return Links({(node, node): cell for node, cell in enumerate(values)}, heading)
-
-
-def _warn_of_absent(names: Sequence[str], quantity: Quantity, source: str) -> None:
-    """Report the hosts or pairs for which a list has no value."""
-    if names:
-        default = "no limit" if quantity is RATES else "no latency"
-        text = f"{source} has no value for {_list_names(names)}; that means {default}, unless another key sets one"
-        warnings.warn(text, Notice, stacklevel=2)
 
 
 def _list_values_across(sheet: Sheet) -> list[str]:

@@ -12,9 +12,8 @@ from decentral.config.document import format_key_path
 from decentral.config.networks import GRAPH
 from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
-from decentral.errors import ConfigError, Notice
+from decentral.errors import Notice
 from decentral.experiment.setup.graph_baselines import select_network
-from decentral.topology.edge_links import read_edge_links
 from decentral.topology.network_graph import RatedGraphs, find_network_graph
 
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
@@ -163,11 +162,6 @@ def _unused_bandwidths(experiment: Experiment, simulated: bool, graphs: RatedGra
     key = format_key_path(section.path)
     if section.has_own_links:
         yield f"{unused}, since `{key}` defines its own links; `{key}.network: graph` makes that graph the network"
-    else:
-        try:
-            read_edge_links(graph)
-        except ConfigError as error:
-            yield f"{unused}: {error}"
 
 
 def _unused_in_simulated_comparison(experiment: Experiment, graphs: RatedGraphs) -> Iterator[str]:

@@ -12,7 +12,7 @@ from decentral.config.networks import LinkTable, Network
 from decentral.errors import ConfigError
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups
-from decentral.topology.edge_links import read_edge_links
+from decentral.topology.edge_links import check_link_files, read_edge_links
 
 AUTO = "auto"
 MOST_NODES = 5000
@@ -43,6 +43,8 @@ class Request:
             raise ConfigError("found a directed graph for auto, whose streams need both directions; give a Graph")
         links = None
         if network.model_dump(exclude_defaults=True):
+            # The planner then takes all values from the section, and none from the edges.
+            check_link_files(network, nodes, folder, None if graph is None else nx.Graph(list(graph.edges)))
             links = convert_table(network.read(nodes, folder), network.preset or "the given bandwidths")
         elif graph is not None and (of_edges := read_edge_links(graph)) is not None:
             links = Links(*of_edges, "the graph's edges")

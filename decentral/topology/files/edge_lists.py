@@ -189,7 +189,7 @@ def _resolve_arrows(edges: Sequence[ListedEdge]) -> FileGraph:
     if nx.is_strongly_connected(directed.graph):
         return replace(directed, direction_note=f"{directed.direction_note}; use `directed: false` for both directions")
     note = ", since along its arrows not every node reaches every other"
-    return replace(build_graph(edges, None), direction_note=note, is_ambiguous=True)
+    return replace(build_graph(edges, None), direction_note=note, direction_doubt="", is_ambiguous=True)
 
 
 def _has_type(row: Row, columns: Sequence[str]) -> bool:

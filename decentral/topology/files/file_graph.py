@@ -42,6 +42,7 @@ class FileGraph:
     numbering: str = ""  # how nodes got their numbers; empty if the file has 0..n-1
     unused: tuple[str, ...] = ()  # the parts of the file that are not used
     is_ambiguous: bool = False  # True if `direction_note` may well be wrong
+    direction_doubt: str = ""  # the error if the user must say whether it is directed
     repeated: tuple[str, ...] = ()  # the note on edges that are listed again
     columns: tuple[str, ...] = ()  # of a table, beside the ends and the weight; they are attributes of its edges
     lists_nodes: bool = False  # True if the file declares each node, so that an odd label is no slip
@@ -173,11 +174,11 @@ def build_graph(
         if first is not None and (first or data):
             graph.edges[i, j].setdefault(PARALLEL if (i, j) in firsts else REVERSE, []).append(data)
         listed.add((i, j))
-    direction, doubtful = _describe_direction(listed, directed)
+    direction, doubt = _describe_direction(listed, directed)
     weights = f" ({other_weights:,} with a different weight; the first is used)" if other_weights else ""
     note = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
     return FileGraph(
-        graph, direction, repeated=note, is_ambiguous=doubtful or other_weights > 0, lists_nodes=lists_nodes
+        graph, direction, direction_doubt=doubt, repeated=note, is_ambiguous=other_weights > 0, lists_nodes=lists_nodes
     )
 
 
@@ -232,15 +233,15 @@ def format_count(noun: str, number: int) -> tuple[str, ...]:
     return (f"{number:,} {noun}{'' if number == 1 else 's'}",) if number > 0 else ()
 
 
-def _describe_direction(listed: set[tuple[Label, Label]], directed: bool | None) -> tuple[str, bool]:
-    """Describe how the direction was decided, from the pairs as listed; return also whether that is ambiguous."""
+def _describe_direction(listed: set[tuple[Label, Label]], directed: bool | None) -> tuple[str, str]:
+    """Describe how the direction was decided, from the pairs as listed; return also the error if that is ambiguous."""
     if directed is not None:
-        return (": the first node of an edge sends to the second" if directed else ""), False
+        return (": the first node of an edge sends to the second" if directed else ""), ""
     single = sum((j, i) not in listed for i, j in listed)
     if not single:  # each edge is listed both ways, so a directed graph would have the same neighbors
-        return "", False
+        return "", ""
     option = "use `directed: true` if only the first node of an edge sends to the second"
     both = sum((j, i) in listed for i, j in listed if i != j) // 2
     if not both:
-        return f"; {option}", False
-    return f", but {both:,} are listed in both directions and {single:,} in one; {option}, else `directed: false`", True
+        return f"; {option}", ""
+    return "", f"found {both:,} edges in both directions and {single:,} in one; {option}, else `directed: false`"
