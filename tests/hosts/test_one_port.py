@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.hosts.hosts import DECENTRAL, PORT, Hosts
+from tests.hosts.hosts import PORT, Hosts
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, wait_until, write_job
 from tests.hosts.streaming_script import PLAIN, SCRIPT, SUPERVISE, count_living, read_result
 
@@ -159,20 +159,3 @@ def test_an_edge_between_two_such_hosts_ends_the_job_and_both_name_addresses_and
         line = command.output.splitlines()[-1]
         assert all(f"{hosts.get_address(router)}:{PORT}" in line for router in ROUTERS), line
         assert "DECENTRAL_ADDRESS" in line
-
-
-@pytest.mark.long
-def test_without_a_secret_no_job_starts_on_several_hosts_and_no_host_joins(create_hosts: CreateHosts) -> None:
-    hosts = create_hosts(2)
-    hosts.write("train.py", SCRIPT)
-    for command in hosts.start_ranks(SUPERVISE, DECENTRAL_SECRET=""):
-        assert (command.wait(PATIENCE_S), command.output.count("\n")) == (2, 1), command.output
-        assert "no DECENTRAL_SECRET; make one with" in command.output
-    variables = {"DECENTRAL_PORT": str(PORT), "MAX_NODES": "2", "STEPS": "5000", "STEP_S": "0.5"}
-    hosts.start(0, SUPERVISE, variables | {"DECENTRAL_SECRET": ""})
-    wait_until(lambda: f"*:{PORT}" in hosts.list_ports(0) or f"0.0.0.0:{PORT}" in hosts.list_ports(0))
-    address = f"{hosts.get_address(0)}:{PORT}"
-    for words in ((*SUPERVISE[:-1], "--join", address, "train.py"), (*DECENTRAL, "stop", address)):
-        refused = hosts.start(1, words, {"DECENTRAL_SECRET": ""})
-        assert (refused.wait(PATIENCE_S), "it has no secret" in refused.output) == (2, True), refused.output
-    assert hosts.start(0, (*DECENTRAL, "status", address), {"DECENTRAL_SECRET": ""}).wait(PATIENCE_S) == 0

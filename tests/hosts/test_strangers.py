@@ -5,8 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.hosts import PORT, Command
-from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, train_on, write_job
+from tests.hosts.hosts import DECENTRAL, PORT, Command
+from tests.hosts.jobs import (
+    PATIENCE_S,
+    TRAIN,
+    VARIABLES,
+    CreateHosts,
+    finish,
+    read_rows,
+    ring,
+    train_on,
+    wait_until,
+    write_job,
+)
+from tests.hosts.streaming_script import SCRIPT, SUPERVISE
 from tests.runtime.transport.tcp import stranger
 from tests.support.job_secrets import OTHER_SECRET
 
@@ -77,3 +89,19 @@ def test_torchrun_needs_a_secret_only_for_an_asynchronous_method(create_hosts: C
         assert "found no DECENTRAL_SECRET" in command.output
     finish(hosts, run())
     assert read_rows(hosts, 0)[-1]["round"] == 20
+
+
+def test_without_a_secret_no_job_starts_on_several_hosts_and_no_host_joins(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2)
+    hosts.write("train.py", SCRIPT)
+    for command in hosts.start_ranks(SUPERVISE, DECENTRAL_SECRET=""):
+        assert (command.wait(PATIENCE_S), command.output.count("\n")) == (2, 1), command.output
+        assert "found no DECENTRAL_SECRET" in command.output
+    variables = {"DECENTRAL_PORT": str(PORT), "MAX_NODES": "2", "STEPS": "5000", "STEP_S": "0.5"}
+    hosts.start(0, SUPERVISE, variables | NO_SECRET)
+    wait_until(lambda: f"*:{PORT}" in hosts.list_ports(0) or f"0.0.0.0:{PORT}" in hosts.list_ports(0))
+    address = f"{hosts.get_address(0)}:{PORT}"
+    for words in ((*SUPERVISE[:-1], "--join", address, "train.py"), (*DECENTRAL, "stop", address)):
+        refused = hosts.start(1, words, NO_SECRET)
+        assert (refused.wait(PATIENCE_S), "it has no secret" in refused.output) == (2, True), refused.output
+    assert hosts.start(0, (*DECENTRAL, "status", address), NO_SECRET).wait(PATIENCE_S) == 0

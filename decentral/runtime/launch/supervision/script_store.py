@@ -1,8 +1,8 @@
 """Offers torch's own store to a supervised script, where `init_process_group` looks: at MASTER_ADDR and MASTER_PORT.
 
 That store accepts anything from anybody, so it listens only on the first host's loopback. The other supervisors listen
-on their own loopback, and forward each connection to the first host over a sealed stream. Nothing connects unless the
-script uses that store, or runs without `survive`.
+on their own loopback, and forward the connections of their own user to the first host, over a sealed stream. Nothing
+connects unless the script uses that store, or runs without `survive`.
 """
 
 import socket
@@ -12,6 +12,7 @@ from threading import Thread
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
+from decentral.runtime.launch.supervision.local_peers import is_from_own_user
 from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
@@ -71,6 +72,8 @@ class ScriptStore:
 
     def _call_first_host(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, StoreError):  # the client finds its connection closed
+            if not is_from_own_user(connection):
+                return
             contact = Contact.from_text(self._job_store.get(_CONTACT_KEY))
             ends = self._calls.call(contact, [], are_bulk=[False])
             _forward(connection, ends[0])
