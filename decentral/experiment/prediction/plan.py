@@ -222,6 +222,7 @@ def launch_commands(file: str, nodes: int, ranks_per_node: int = 1) -> list[str]
         f"decentral train {file} --nproc {nodes * ranks_per_node}",
         f"torchrun --nnodes {nodes} --nproc-per-node {ranks_per_node} --node-rank NUMBER --master-addr FIRST_HOST "
         f"--master-port 29400 -m decentral train {file}",
-        f"mpirun -n {nodes * ranks_per_node} --hostfile HOSTS --bind-to none decentral train {file}",
+        f"mpirun -n {nodes * ranks_per_node} --hostfile HOSTS --bind-to none -x DECENTRAL_SECRET "
+        f"decentral train {file}",
         f"decentral launch {file} --with slurm  # or mpirun, kubernetes, ...: see --help",
     ]
