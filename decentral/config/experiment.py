@@ -9,6 +9,7 @@ from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Augment, Data
+from decentral.config.directions import Direction, find_direction
 from decentral.config.models import Models
 from decentral.config.networks import NetworkOrName, NetworkShorthand
 from decentral.config.order import DataOrder
@@ -116,17 +117,19 @@ class Metric(OwnCode):
 
     name: str = Field(pattern=f"{OWN_CODE_PATTERN}|^loss$|^perplexity$")
     """`module:function`; or loss, the test loss; or perplexity, its exponential."""
-    better: Literal["higher", "lower"] = "higher"
-    """Whether higher or lower values are better. For loss and perplexity, the default is lower."""
+    # Loading refuses a metric without it. The default keeps `higher` out of the digests by which stored runs resume.
+    better: Direction = Field(default_factory=lambda: "higher")
+    """Whether higher or lower values are better. Required, unless the metric or its function has one of these names:
+    accuracy, acc, auc, f1; or loss, error, perplexity, ppl, mae, mse, rmse."""
     target: float | None = None
     """Value of this metric to reach, instead of the experiment's `target`."""
 
     @model_validator(mode="before")
     @classmethod
-    def _prefer_lower_losses(cls, raw: Any) -> Any:
-        return (
-            {"better": "lower", **raw} if isinstance(raw, dict) and raw.get("name") in ("loss", "perplexity") else raw
-        )
+    def _add_known_direction(cls, raw: Any) -> Any:
+        name = raw.get("name") if isinstance(raw, dict) else None
+        better = find_direction(name.rpartition(":")[2]) if isinstance(name, str) else None
+        return raw if better is None else {"better": better, **raw}
 
 
 class Tune(Section):

@@ -241,6 +241,9 @@ def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
     yield from _find_empty_shift(experiment)
     yield from _find_unused_durations(experiment)
     yield from _find_faults_of_tuning(experiment.tune)
+    if experiment.metric is not None and "better" not in experiment.metric.model_fields_set:
+        stated = f"{{name: {experiment.metric.name}, better: higher}}"
+        yield Fault(("metric",), f"found no direction; write {stated}, or better: lower")
     if experiment.metric is not None and None not in (experiment.target, experiment.metric.target):
         yield Fault(("metric", "target"), "found another target in the experiment; remove one of the two")
     if experiment.targets is not None and not isinstance(experiment.data, OwnCode | TableFile | DataFolder | LibSVM):

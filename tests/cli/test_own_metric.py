@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from decentral import load
 from decentral.experiment.api.results import ComparisonResult, RunResult
 from tests.cli.conftest import Command
 
@@ -96,3 +97,18 @@ def test_real_processes_have_the_scores_of_simulated_nodes(scored: Path, decentr
     simulated, real = read_rows("simulated"), read_rows("real")
     assert [row["node_metric"] for row in real] == [row["node_metric"] for row in simulated]
     assert [row["metric"] for row in real] == pytest.approx([row["metric"] for row in simulated])
+
+
+def test_the_direction_of_a_metric_is_known_or_given(decentral: Command, tmp_path: Path) -> None:
+    """Higher was taken to be better, so the method that did not learn had the "best error_rate"."""
+    (tmp_path / "rates.py").write_text(
+        "def error(outputs, targets):\n    return (outputs.argmax(1) != targets).float().mean()\nerror_rate = error\n"
+    )
+    (tmp_path / "rates.yaml").write_text(
+        "{nodes: 2, rounds: 1, data: digits, model: linear, algorithm: dsgd, topology: ring, metric: rates:error_rate}"
+    )
+    refused = decentral("check", "rates.yaml")
+    assert refused.code == 2
+    assert refused.line.endswith("found no direction; write {name: rates:error_rate, better: higher}, or better: lower")
+    assert decentral("check", "rates.yaml", "-s", "metric={name: rates:error_rate, better: lower}").code == 0
+    assert load(tmp_path / "rates.yaml", metric="rates:error").experiment.metric.better == "lower"

@@ -164,7 +164,12 @@ def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
     table.to_csv(tmp_path / "table.csv", index=False)
     data = {"name": str(tmp_path / "table.csv"), "test": str(tmp_path / "table.csv"), "label": "price"}
     run = api.simulate(
-        SETTINGS, data=data, model="mlp", metric=f"{__name__}:mean_error", out=tmp_path / "run", **ON_TRAINING
+        SETTINGS,
+        data=data,
+        model="mlp",
+        metric={"name": f"{__name__}:mean_error", "better": "lower"},
+        out=tmp_path / "run",
+        **ON_TRAINING,
     )
     errors = run.predict(table) - table.price
     assert errors.std() < 0.2 * table.price.std()

@@ -88,7 +88,9 @@ def test_ranks_resume_a_simulated_run(place: Place) -> None:
 
 
 def test_scores_are_means_over_the_models_that_python_returns(place: Place) -> None:
-    result = decentral.RunResult(place.simulate("run", metric="distilled:hits", evaluate_every=14, checkpoint={}))
+    result = decentral.RunResult(
+        place.simulate("run", metric={"name": "distilled:hits", "better": "higher"}, evaluate_every=14, checkpoint={})
+    )
     *_, inputs, targets = build_task(place.experiment(), 0).data.tensors
     predictions = torch.stack([result.model(node)(inputs).argmax(-1) for node in range(3)])
     accuracies, last = (predictions == targets).double().mean(1), result.evaluations[-1]

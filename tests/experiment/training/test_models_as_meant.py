@@ -68,7 +68,7 @@ def test_diagnostics_keep_to_the_batch_size_with_the_same_results(
 ) -> None:
     settings = {
         "diagnostics": ["gradients", "sharpness"],
-        "metric": f"{watched_model.__name__}:metric",
+        "metric": {"name": f"{watched_model.__name__}:metric", "better": "higher"},
         "order": "curriculum",
     }
     results = []

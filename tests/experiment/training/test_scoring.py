@@ -142,7 +142,12 @@ def test_a_loss_of_ones_own_gets_all_outputs(tmp_path: Path) -> None:
 
 
 def test_numbers_are_compared_in_the_shape_of_the_targets(tmp_path: Path) -> None:
-    task = build(tmp_path, "data=own:numbers", "model={name: own:build, outputs: 1, kind: dict}", "metric=own:distance")
+    task = build(
+        tmp_path,
+        "data=own:numbers",
+        "model={name: own:build, outputs: 1, kind: dict}",
+        "metric={name: own:distance, better: lower}",
+    )
     inputs, targets = task.data.tensors[2:]
     expected = (task.initial_model(inputs)["logits"][:, 0] - targets).abs().mean().item()
     assert score(task.build_module(), task.data, task.metric).metric == pytest.approx(expected)
@@ -153,10 +158,13 @@ def test_numbers_are_compared_in_the_shape_of_the_targets(tmp_path: Path) -> Non
     [
         ("data.loss=counts all", "loss of data own:load does not exclude targets -100, which must be ignored"),
         ("data.every=1", "returned train_targets that are all -100, which is ignored"),
-        ("metric=own:rows", r"own:rows returned a tensor of shape \(14, 2\); required: one number"),
-        ("metric=own:distance", "own:distance failed: own.py:.* AssertionError"),
+        (
+            "metric={name: own:rows, better: lower}",
+            r"own:rows returned a tensor of shape \(14, 2\); required: one number",
+        ),
+        ("metric={name: own:distance, better: lower}", "own:distance failed: own.py:.* AssertionError"),
         ("metric={name: own:error, scal: 2}", "unknown key; did you mean 'scale'"),
-        ("metric=own:eror", "no function 'eror'; did you mean 'error'"),
+        ("metric={name: own:eror, better: lower}", "no function 'eror'; did you mean 'error'"),
     ],
 )
 def test_what_cannot_be_scored_is_refused(tmp_path: Path, change: str, told: str) -> None:
@@ -166,7 +174,7 @@ def test_what_cannot_be_scored_is_refused(tmp_path: Path, change: str, told: str
 
 def test_a_metric_that_refuses_a_diverged_model_has_no_value(tmp_path: Path) -> None:
     """Libraries refuse NaN: that would have hidden the message which names the node that diverged."""
-    task = build(tmp_path, "metric=own:picky")
+    task = build(tmp_path, "metric={name: own:picky, better: lower}")
     module = task.build_module()
     assert score(module, task.data, task.metric).metric == 1
     torch.nn.init.constant_(module.first.weight, math.nan)
