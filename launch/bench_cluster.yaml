@@ -6,9 +6,9 @@ model: linear
 topology: ring
 algorithm: dsgd
 compare:
-  - {label: schedule auto, algorithm: {name: streaming, schedule: auto}, topology: auto}
-  - {label: pass each step, algorithm: {name: streaming, schedule: {pass_steps: 1}}, topology: auto}
-  - {label: free-running, algorithm: streaming, topology: auto}
+  - {label: schedule auto, algorithm: {name: streaming, outer_momentum: auto, schedule: auto}, topology: auto}
+  - {label: pass each step, algorithm: {name: streaming, outer_momentum: auto, schedule: {pass_steps: 1}}, topology: auto}
+  - {label: free-running, algorithm: {name: streaming, outer_momentum: auto}, topology: auto}
   - {label: dsgd one peer, algorithm: {name: dsgd, order: adapt-while-communicate}, topology: one_peer_exponential}
   - {label: dsgd every 4, algorithm: {name: dsgd, every: 4, overlap: 4}}
   - {label: choco sign, algorithm: {name: choco, compression: sign, consensus_step: 1}}

@@ -20,7 +20,7 @@ model: {name: mlp, hidden: [20]}
 optimizer: {name: sgd, lr: 0.02, momentum: 0.9, schedule: linear}
 
 label: schedule auto
-algorithm: {name: streaming, schedule: auto}
+algorithm: {name: streaming, outer_momentum: auto, schedule: auto}
 topology: auto
 compare:
   - label: D-SGD                              # gossip

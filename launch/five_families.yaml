@@ -18,7 +18,7 @@ data: mnist-5k                                # 5,000 images, bundled with mlxte
 model: {name: mlp, hidden: [16]}
 optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: linear}
 
-algorithm: {name: streaming, budget: 1}       # asynchronous updates
+algorithm: {name: streaming, outer_momentum: auto, budget: 1}  # asynchronous updates
 topology: ring
 compare:
   - label: D-SGD                              # gossip

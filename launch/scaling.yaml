@@ -29,7 +29,7 @@ compare:
     algorithm: {name: sa-srrw, decay: 0, step_by: heavy-ball}
     optimizer: {lr: 0.02}
   - label: streaming                          # asynchronous updates
-    algorithm: streaming
+    algorithm: {name: streaming, outer_momentum: auto}
 baselines:
   - label: DDP
     algorithm: {name: allreduce, compression: fp16}

@@ -21,7 +21,7 @@ clock:
   latency_s: 0
   rates: [1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit, 1030kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs

@@ -37,7 +37,7 @@ clock:
     - [null, null, null, null, null, null, null, 0.12ms]
     - [null, null, null, null, null, null, null, null]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
@@ -61,7 +61,7 @@ baselines:                                    # with the initial settings of the
     topology: star
     optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: two levels
-    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2], [3, 4], [5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto, groups: [[0, 1, 2], [3, 4], [5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
     topology: complete
   - label: tree-allreduce
     algorithm: {name: tree-allreduce, bits: 1, every: 1}

@@ -29,7 +29,7 @@ clock:
     - {node: 6, every_s: 4, lasting_s: 0.8, rejoin: neighbor}
     - {node: 7, every_s: 4, lasting_s: 0.8, rejoin: neighbor}
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs

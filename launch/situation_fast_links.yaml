@@ -21,7 +21,7 @@ clock:
   latency_s: 0
   node_rate_bit_s: 1297440000
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs

@@ -21,7 +21,7 @@ clock:
   latency_s: 0
   rates: [6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 259kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
@@ -45,10 +45,10 @@ baselines:                                    # with the initial settings of the
     topology: star
     optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: two levels
-    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3, 4, 5, 6], [6, 7]]}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto, groups: [[0, 1, 2, 3, 4, 5, 6], [6, 7]]}
     topology: complete
   - label: slow nodes left out
-    algorithm: {name: streaming, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto}
     topology: complete
     nodes: 7
   - label: tree-allreduce

@@ -21,11 +21,11 @@ clock:
   latency_s: 0
   rates: [6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 6490kbit, 259kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
-    algorithm: {name: streaming, groups: edges, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, groups: edges, bits: auto}
     topology: hypercube
 baselines:                                    # with the initial settings of their tuning
   - label: DDP
@@ -49,10 +49,10 @@ baselines:                                    # with the initial settings of the
   - label: PowerSGD
     algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
   - label: two levels
-    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3, 4, 5, 6], [6, 7]]}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto, groups: [[0, 1, 2, 3, 4, 5, 6], [6, 7]]}
     topology: complete
   - label: slow nodes left out
-    algorithm: {name: streaming, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto}
     topology: complete
     nodes: 7
   - label: tree-allreduce

@@ -22,7 +22,7 @@ clock:
   latency_s: 0
   rates: [3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs

@@ -21,7 +21,7 @@ clock:
   latency_s: 0
   rates: [259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs

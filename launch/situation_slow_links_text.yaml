@@ -21,11 +21,11 @@ clock:
   latency_s: 0
   rates: [259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
-    algorithm: {name: streaming, groups: edges, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, groups: edges, bits: auto}
     topology: hypercube
 baselines:                                    # with the initial settings of their tuning
   - label: DDP

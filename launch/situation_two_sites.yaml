@@ -29,7 +29,7 @@ clock:
     - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, 6490kbit, null]
     - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, null, 6490kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
@@ -53,10 +53,10 @@ baselines:                                    # with the initial settings of the
     topology: star
     optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: two levels
-    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3], [4, 5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto, groups: [[0, 1, 2, 3], [4, 5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
     topology: complete
   - label: slow nodes left out
-    algorithm: {name: streaming, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto}
     topology: complete
     nodes: 4
   - label: tree-allreduce

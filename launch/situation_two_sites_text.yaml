@@ -29,11 +29,11 @@ clock:
     - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, 6490kbit, null]
     - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, null, 6490kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
-    algorithm: {name: streaming, groups: edges, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, groups: edges, bits: auto}
     topology: hypercube
 baselines:                                    # with the initial settings of their tuning
   - label: DDP
@@ -51,10 +51,10 @@ baselines:                                    # with the initial settings of the
     algorithm: {name: fedbuff, every: 24, buffer: 3, compression: bf16}
     topology: star
   - label: two levels
-    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3], [4, 5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto, groups: [[0, 1, 2, 3], [4, 5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
     topology: complete
   - label: slow nodes left out
-    algorithm: {name: streaming, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto}
     topology: complete
     nodes: 4
   - label: tree-allreduce

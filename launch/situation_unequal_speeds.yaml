@@ -22,7 +22,7 @@ clock:
   rates: [3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit, 3240kbit]
   gradient_s: [0.01, 0.01, 0.01, 0.01, 0.02, 0.02, 0.04, 0.08]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 compare:
   - label: pairs
@@ -46,7 +46,7 @@ baselines:                                    # with the initial settings of the
     topology: star
     optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: slow nodes left out
-    algorithm: {name: streaming, bits: auto}
+    algorithm: {name: streaming, outer_momentum: auto, bits: auto}
     topology: complete
     nodes: 6
   - label: tree-allreduce

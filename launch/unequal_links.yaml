@@ -19,6 +19,7 @@ optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], fused: true, schedule: {n
 
 algorithm:
   name: streaming
+  outer_momentum: auto
   budget: 1                                   # communication may use a whole core, since steps sleep
   fragment: 4200                              # fewer messages, for two cores
 topology: auto

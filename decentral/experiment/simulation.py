@@ -15,6 +15,7 @@ from decentral.experiment.comparison.compare import compare_simulated, select_si
 from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.main_method import simulate_main_method
+from decentral.experiment.results.earlier_defaults import keep_comparison_defaults
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
 from decentral.experiment.run import check_simulatable
@@ -81,7 +82,7 @@ def compare_experiment(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
-    experiment = loaded.experiment
+    experiment = keep_comparison_defaults(loaded.experiment, out if continues else None)
     warn_unused_settings(experiment, simulated=True, compared=True, tunes=tuning)
     with configure_torch(experiment), loaded.document.locate_errors():
         experiment = choose_baselines(experiment, simulated=True)

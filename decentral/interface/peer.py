@@ -145,6 +145,7 @@ class Peer:
         max_over_ranks: returns the maximum of a value over this node's ranks; all of them must call it.
         pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
         has_trained: returns whether the user's optimizer has the state of earlier steps, as after a script's resume.
+        has_same_data: whether all nodes are known to draw from the same data, so that fast nodes may count more.
         announce: reports a choice that all nodes make to the user, once per job; it takes an event name and a line of
             text.
     """
@@ -173,6 +174,7 @@ class Peer:
     announce: Callable[[str, str], None] = field(default=lambda *_: None, repr=False, compare=False)
     mixes_in_pieces: bool = False
     has_trained: Callable[[], bool] = field(default=bool, repr=False, compare=False)
+    has_same_data: bool = False
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix for a turn of the graph schedule, by default the current one.

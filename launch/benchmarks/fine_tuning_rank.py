@@ -25,7 +25,8 @@ def join_decentral(model: nn.Module, optimizer: Any, job: Job) -> Trained:
     import decentral
 
     decentral.init({"survive": job.survive})
-    return decentral.wrap(model, optimizer, algorithm="streaming", topology="auto")
+    algorithm = {"name": "streaming", "outer_momentum": "auto", "max_slowdown": 1}  # the data are IID
+    return decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
 
 
 def join_ddp(model: nn.Module, optimizer: Any, _: Job) -> Trained:

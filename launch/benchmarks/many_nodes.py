@@ -32,6 +32,7 @@ TRANSFORMER = {
     "max_grad_norm": 1.0,
     "topology": "one_peer_exponential",
 }
+STREAMING = {"name": "streaming", "outer_momentum": "auto"}
 CASES: dict[str, dict[str, Any]] = {
     "linear-64": LINEAR,
     "linear-640": LINEAR | {"nodes": 640, "rounds": 30},
@@ -40,8 +41,8 @@ CASES: dict[str, dict[str, Any]] = {
     "mnist-640": LINEAR | {"data": "mnist-5k", "rounds": 10, "nodes": 640},
     "transformer-32": LINEAR | TRANSFORMER | {"nodes": 32, "rounds": 60},
     "choco-16": FEW | {"algorithm": TOP_K},
-    "scheduled-streams-16": FEW | LINES | {"algorithm": {"name": "streaming", "schedule": SCHEDULE}, "rounds": 100},
-    "free-streams-16": FEW | LINES | {"algorithm": "streaming", "rounds": 100},
+    "scheduled-streams-16": FEW | LINES | {"algorithm": STREAMING | {"schedule": SCHEDULE}, "rounds": 100},
+    "free-streams-16": FEW | LINES | {"algorithm": STREAMING, "rounds": 100},
 }
 
 WORKER = """

@@ -29,6 +29,7 @@ from decentral.topology.auto.planner import Links, find_groups
 Settings = dict[str, Any]  # keys of an experiment, as `decentral.simulate` takes them
 
 STEPS, STEP_S, SLOW, MODEL_BITS, LR = 400, 0.01, 4.0, 16 * 29_194, "optimizer.lr"
+STREAMING = {"name": "streaming", "outer_momentum": "auto"}
 DATA: dict[str, Settings] = {"even": {LR: 0.16}, "skewed": {LR: 0.08, "partition": {"name": "dirichlet", "alpha": 0.1}}}
 SEEDS = {"even": (1,), "skewed": (1, 2)}  # of the runs; on skewed data they differ more
 
@@ -98,8 +99,8 @@ class DrawnNetwork:
         graph = {"name": "edges", "edges": sorted(map(list, self.graph.edges))}
         settings = {"nodes": len(self.graph), "clock.rates": rates}
         if groups is None:
-            return settings | {"algorithm": "streaming", "topology": {"name": "auto", "graph": graph}}
-        return settings | {"algorithm": {"name": "streaming", "bits": "auto", "groups": groups}, "topology": graph}
+            return settings | {"algorithm": STREAMING, "topology": {"name": "auto", "graph": graph}}
+        return settings | {"algorithm": STREAMING | {"bits": "auto", "groups": groups}, "topology": graph}
 
     def _leave_out(self, kept: list[int], groups: list[list[int]]) -> Settings:
         """The other nodes are down from the start, with their data; groups must name them all the same."""

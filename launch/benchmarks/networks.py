@@ -28,7 +28,7 @@ LAB = Path(__file__).parents[2] / "launch" / "netlab"
 EXPERIMENT = """
 {nodes: 4, rounds: 16, evaluate_every: 16, seeds: [0], diagnostics: [], least_gradient_s: 0.1, data: digits,
  model: {name: mlp, hidden: [300, 300]}, optimizer: {lr: 0.05}, topology: ring, algorithm: dsgd,
- compare: [{algorithm: streaming, topology: complete}], baselines: [{algorithm: ddp}]}
+ compare: [{algorithm: {name: streaming, outer_momentum: auto}, topology: complete}], baselines: [{algorithm: ddp}]}
 """
 NETWORKS = (
     {"rates": "20mbit"},
@@ -85,7 +85,8 @@ def train_through_drop() -> None:
     decentral.init()
     model = torch.nn.Linear(1000, 1000)
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
-    model, optimizer = decentral.wrap(model, optimizer, algorithm="streaming", topology="auto")
+    algorithm = {"name": "streaming", "outer_momentum": "auto"}
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
     rows = []
     for rate in ("100mbit", "100mbit", "5mbit", "100mbit"):  # the first warms up
         shaper = ["tbf", "rate", rate, "burst", "75kb", "latency", "50ms"]

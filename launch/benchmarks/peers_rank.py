@@ -36,7 +36,8 @@ def join_decentral(model: nn.Sequential, job: Job) -> Trained:
     import decentral
 
     decentral.init({"survive": job.survive})
-    return decentral.wrap(model, build_optimizer(model, job), algorithm="streaming", topology="auto")
+    algorithm = {"name": "streaming", "outer_momentum": "auto", "max_slowdown": 1}  # the data are IID
+    return decentral.wrap(model, build_optimizer(model, job), algorithm=algorithm, topology="auto")
 
 
 def join_torchft(model: nn.Sequential, job: Job) -> Trained:

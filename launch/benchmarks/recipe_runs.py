@@ -224,7 +224,11 @@ def train_trees(recipe: Recipe, settings: Settings, bits: int) -> Settings:
 
 
 def train_streaming(
-    recipe: Recipe, settings: Settings, transfer_steps: float, schedule: Settings | str = "auto"
+    recipe: Recipe,
+    settings: Settings,
+    transfer_steps: float,
+    schedule: Settings | str = "auto",
+    outer_momentum: str | None = "auto",
 ) -> Settings:
     """Return the `loss` of `streaming`, and the fixed `schedule` that repeats its run.
 
@@ -233,7 +237,7 @@ def train_streaming(
     """
     model_bits = 32 * _prepare(recipe, settings | {"algorithm": "allreduce"}).task.parameter_count
     method = {
-        "algorithm": {"name": "streaming", "schedule": schedule},
+        "algorithm": {"name": "streaming", "outer_momentum": outer_momentum, "schedule": schedule},
         "topology": "auto" if recipe.topology == "complete" else recipe.topology,
         "clock": {
             "gradient_s": 1,

@@ -31,6 +31,7 @@ METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
     "streaming": partial(train_streaming, transfer_steps=0.9),
     "streaming-2-bit": partial(train_streaming, transfer_steps=0.9, schedule={"pass_steps": 1, "bits": 2}),
     "streaming-slow": partial(train_streaming, transfer_steps=3.5),
+    "streaming-default": partial(train_streaming, transfer_steps=0.9, outer_momentum=None),
     "powersgd": train_powersgd,
 }
 COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "streaming-2-bit", "powersgd")

@@ -23,8 +23,8 @@ from decentral.interface.resets import ResetPhase
 WIDTH, RANK, STEPS, PERIOD = 32, 4, 300, 50
 METHODS: dict[str, Any] = {
     "ddp": "ddp",
-    "streaming": "streaming",
-    "scheduled": {"name": "streaming", "schedule": {"fragments_per_step": 1, "delay": 1}},
+    "streaming": {"name": "streaming", "outer_momentum": "auto"},
+    "scheduled": {"name": "streaming", "outer_momentum": "auto", "schedule": {"fragments_per_step": 1, "delay": 1}},
 }
 LAYER = [(2304, 768), (2304,), (768, 768), (3072, 768), (3072,), (768, 3072), *[(768,)] * 6]
 SHAPES: dict[str, list[tuple[int, ...]]] = {

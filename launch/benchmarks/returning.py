@@ -30,7 +30,8 @@ torch.manual_seed(0)
 model = torch.nn.Linear({trained} // 1000, 1000, bias=False)
 model.frozen = torch.nn.Parameter(torch.ones({frozen}), requires_grad=False)
 optimizer = torch.optim.AdamW([model.weight], 1e-4, fused=True)
-model, optimizer = decentral.wrap(model, optimizer, algorithm="streaming", topology="auto")
+algorithm = {{"name": "streaming", "outer_momentum": "auto"}}
+model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
 with open("steps-0", "a", buffering=1) as log:
     for step in optimizer.steps(100_000):
         print(step, decentral.stats(optimizer)["living_neighbors"], time.monotonic(), file=log)

@@ -86,7 +86,8 @@ def bench_steps(ranks: int, network: Network) -> None:
         Loop(name, {**algorithm, "compression": "bf16"}, size, sleep_s, steps=steps)
         for name, (algorithm, steps) in BLOCKING.items()
     ]
-    paced, free = stream("streaming", "streaming"), stream("streaming, budget: 1", "streaming", budget=1)
+    paced = stream("streaming", "streaming", outer_momentum="auto")
+    free = stream("streaming, budget: 1", "streaming", outer_momentum="auto", budget=1)
     rival = stream("streaming-diloco (all-reduce), budget: 1", "streaming-diloco", budget=1)
     loops = [alone, free, alone, rival, paced, alone, free, *blocking]
     found = run_in_lab(ranks, network.mbit_s, network.latency_ms, loops)
@@ -109,7 +110,7 @@ def bench_steps(ranks: int, network: Network) -> None:
 def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
     alone = Loop("plain loop", None, LARGE, 0.0, seconds=2.0)
     streams = [
-        Loop(name, {"name": "streaming", **options}, LARGE, 0.0, seconds=6.0, warm_up_s=1.0)
+        Loop(name, {"name": "streaming", "outer_momentum": "auto", **options}, LARGE, 0.0, seconds=6.0, warm_up_s=1.0)
         for name, options in variants.items()
     ]
     tcp = Loop(BARE_TCP, None, (mbit_s or 5000) * 250_000, 0.0)
@@ -146,7 +147,7 @@ def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
 
 def main(parts: Sequence[str]) -> None:
     if "costs" in parts:
-        variants: dict[str, dict[str, Any]] = {"defaults": {}, "outer_momentum: 0": {"outer_momentum": 0}}
+        variants: dict[str, dict[str, Any]] = {"outer_momentum: auto": {}, "outer_momentum: 0": {"outer_momentum": 0}}
         others = {f"{key}: {value}": {key: value} for key, value in OTHER_OPTIONS}
         bench_costs(0, variants | others)
         bench_costs(100, variants)

@@ -52,7 +52,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         pytest.skip("its data is not installed")
     assert (result.code, result.json["ok"]) == (0, True)
     told = [line.partition(": the data is non-IID")[0] for line in result.complaints.splitlines()]
-    expected = ("no paper describes qg-dsgdm with compression=sign", "no paper describes fedbuff", "streaming steps ")
+    expected = ("no paper describes qg-dsgdm with compression=sign", "no paper describes fedbuff")
     told = [line for line in told if not line.removeprefix("decentral: ").startswith(expected)]
     biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more work items"
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"

@@ -6,8 +6,16 @@ import pytest
 
 from tests.cli.conftest import Command
 
-STREAMS = ("-s", "algorithm=streaming", "-s", "topology=auto", "-s", "nodes=2", "-s", "baselines=[]")
-pytestmark = pytest.mark.filterwarnings("ignore:streaming steps")
+STREAMS = (
+    "-s",
+    "algorithm={name: streaming, outer_momentum: auto}",
+    "-s",
+    "topology=auto",
+    "-s",
+    "nodes=2",
+    "-s",
+    "baselines=[]",
+)
 
 
 @pytest.mark.parametrize(

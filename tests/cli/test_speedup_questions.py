@@ -26,7 +26,7 @@ diagnostics: []
 data: digits
 model: linear
 optimizer: {lr: 0.3, schedule: linear}
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: auto}
 topology: auto
 baselines:
   - {label: local, algorithm: {name: fedavg, every: 8}}
@@ -91,22 +91,25 @@ def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup
     assert "Fastest to the same loss, excluding baselines: streaming auto" in out
 
 
+WITHOUT_PAPER = ("-s", "algorithm={name: qg-dsgdm, compression: sign}", "-s", "topology=ring", "-s", "optimizer=sgd")
+
+
 @pytest.mark.usefixtures("blank_curves")
 def test_notes_on_a_method_are_in_the_report_and_not_in_the_log(speedup: Command) -> None:
-    result = speedup("-s", "baselines=[]", "-s", "budget_s=0.05", "--json")
+    result = speedup(*WITHOUT_PAPER, "-s", "baselines=[]", "-s", "budget_s=0.05", "--json")
     ((note,),) = (method["notes"] for method in result.json["methods"])
-    assert note.startswith("streaming steps SGD")
-    assert "streaming steps SGD" in Path(result.json["report"]).read_text()
-    assert "streaming steps SGD" not in result.err
+    assert note.startswith("no paper describes")
+    assert "no paper describes" in Path(result.json["report"]).read_text()
+    assert "no paper describes" not in result.err
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("blank_curves")
 def test_the_report_of_a_sweep_has_the_notes_on_its_methods(decentral: Command, tmp_path: Path) -> None:
     (tmp_path / "swept.yaml").write_text(BUDGET + "sweep: {batch_size: [8, 16]}\n")
-    options = ("--simulated", "-s", "baselines=[]", "-s", "budget_s=0.05", "--out", "swept")
+    options = ("--simulated", *WITHOUT_PAPER, "-s", "baselines=[]", "-s", "budget_s=0.05", "--out", "swept")
     assert decentral("sweep", "swept.yaml", *options).code == 0
-    assert "streaming steps SGD" in (tmp_path / "swept" / "report.html").read_text()
+    assert "no paper describes" in (tmp_path / "swept" / "report.html").read_text()
 
 
 @pytest.mark.usefixtures("blank_curves")

@@ -24,8 +24,6 @@ def choose_marks(name: str) -> list[pytest.MarkDecorator]:
         return [pytest.mark.long, pytest.mark.processes]
     if name == "load_encoding":  # a run says how it has read a table
         return [pytest.mark.filterwarnings("ignore:./patients.csv", "ignore:targets of ./patients.csv")]
-    if name == "wrap_accelerator":  # its method says how it changes the optimizer
-        return [pytest.mark.long, pytest.mark.filterwarnings("ignore:Streaming steps SGD")]
     return [pytest.mark.long] if name in SLOW else []
 
 

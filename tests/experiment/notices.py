@@ -27,7 +27,6 @@ SAME_SAMPLES = r"the test samples of \S+ are training samples too"
 SCALED_RATE = r".*the learning rate is lr \* "
 SMALL_NODES = r"\d+ of \d+ nodes hold fewer samples than batch_size"
 STARVING_DECAY = r"`decay. \S+` shrinks the learning rate"
-STREAMING = "streaming steps SGD without momentum"
 TARGETS = r"targets of \S+ are read as (\d+ classes|numbers to predict)$"
 
 OF_SOME_METHODS = (
@@ -35,7 +34,6 @@ OF_SOME_METHODS = (
     BIASED,
     NO_EPSILON,
     STARVING_DECAY,
-    STREAMING,
     "an all-reduce links all nodes",
     "the mixing matrix of ring has the eigenvalue",
 )

@@ -2,7 +2,7 @@
 
 Use it with `topology: auto` for very slow or unequal links, several sites, or stragglers. It is asynchronous by
 default: no node waits for another, and each group syncs the model as often as its bandwidth allows. Add `survive` if
-machines can fail. By default the method changes the optimizer's momentum and learning rate (see `keep_optimizer`).
+machines can fail. The optimizer is left unchanged, unless you give `outer_momentum`.
 
 With a sync schedule (`schedule`), the method is synchronous and also runs over NCCL. On equal links with up to 16
 nodes, `topology: auto` forms one group, so a sync is an all-reduce of models. `schedule: auto` does not support
@@ -19,8 +19,11 @@ fragment has one owner in each stream. For a fragment f, let Q be the quantizer,
 
 In the last equation, the owner instead adds its own u_i, and subtracts the sum of the other members' m - q_i. So
 averaging preserves the mean of all models, and keeps the steps that nodes took while the fragment was in flight. The
-quantization error stays in x - r, as error feedback. u_i is quasi-global Nesterov momentum (`outer_momentum`) on the
-node's progress since its last snapshot of f. It replaces the optimizer's own momentum (`updates/inner_step.py`).
+quantization error stays in x - r, as error feedback. u_i is 0 by default. With `outer_momentum`, it is quasi-global
+Nesterov momentum on the node's progress since its last snapshot of f, and replaces the optimizer's own momentum.
+
+All nodes have the same weight in the loss, as under DDP. If they step at different speeds and may have different data,
+both sums therefore weight each member by the duration of its step (see `max_slowdown`).
 
 No paper describes the method as a whole, and there is no convergence proof. References for its parts: Lian et al. 2018
 (arXiv:1710.06952) for pairwise averaging in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups;
@@ -31,7 +34,7 @@ differences.
 # This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `mixers/streams/`.
 
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
@@ -47,23 +50,22 @@ from decentral.algorithms.updates.inner_step import (
 )
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config.options import Internal
-from decentral.interface.optimizer import list_joined_optimizers
 
 
 @dataclass(frozen=True, kw_only=True)
 class Streaming(StreamingMethod):
     """Groups of neighbors average the model in fragments during training, each group as fast as its links allow."""
 
-    outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
-    """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages. It replaces the
-    momentum of SGD, Adam and AdamW. The default is 0.88 for SGD, and 0.8 for Adam or AdamW. With `schedule: auto` or
-    `pass_steps`, it is 0.9 for Adam or AdamW, and 0.5 if Muon is used. With any sync schedule, the default is at most
-    Adam's beta1. It is 0 for other optimizers, and with `keep_optimizer`. The momentum warms up: a fragment's k-th
-    outer step uses at most k / (k + 3)."""
+    outer_momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] | None = None  # type: ignore[assignment]
+    """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages. By default there
+    is none. It replaces the momentum of SGD, Adam and AdamW, and their learning rate is adapted to it. `auto` is 0.88
+    for SGD, and 0.8 for Adam or AdamW. With `schedule: auto` or `pass_steps`, it is 0.9 for Adam or AdamW, and 0.5 if
+    Muon is used. With any sync schedule, `auto` is at most Adam's beta1. It is 0 for other optimizers, and with
+    `keep_optimizer`. The momentum warms up: a fragment's k-th outer step uses at most k / (k + 3)."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
-    """Whether to leave the optimizer's momentum, its learning rate and the gradient clipping unchanged. By default
-    `streaming` adapts them to the outer momentum. If true, `outer_momentum` defaults to 0."""
+    """Whether to leave the optimizer's momentum, its learning rate and the gradient clipping unchanged, although
+    `outer_momentum` is given."""
 
     @property
     def _default_momenta(self) -> dict[str, float]:
@@ -75,7 +77,7 @@ class Streaming(StreamingMethod):
 
         `local.example` is an optimizer with the user's class and settings.
         """
-        if self.keep_optimizer or self.outer_momentum == 0:
+        if self.keep_optimizer or not self.outer_momentum:
             return {}
         optimizer = self.local.example
         groups = optimizer.param_groups if has_known_momentum(optimizer) else []
@@ -88,9 +90,9 @@ class Streaming(StreamingMethod):
 
     @property
     def _momentum(self) -> float:
-        """The outer momentum mu: the option if it is given, or else the default for the optimizer."""
-        if self.outer_momentum is not None:
-            return self.outer_momentum
+        """The outer momentum mu: the option, or for `auto` the value that suits the optimizer."""
+        if self.outer_momentum != "auto":
+            return self.outer_momentum or 0.0
         limits = [self._default_momenta[kind] for kind in self._changed_groups]
         if self.schedule is not None and "Adam" in self._changed_groups:
             # A small beta1 is chosen on purpose, as for a GAN, which momentum would make circle.
@@ -112,26 +114,3 @@ class Streaming(StreamingMethod):
 
     def build_mixer(self, **options: Any) -> Mixer:
         return super().build_mixer(outer_momentum=self._momentum, grows_momentum=True, **options)
-
-    def describe_changes(self, name: str, nodes: int) -> str:
-        kind = " and ".join(type(optimizer).__name__ for optimizer in list_joined_optimizers(self.local.example))
-        rule, _ = self.parts
-        if isinstance(rule, InnerStep):
-            groups = self._changed_groups.values()
-            factors = [rule.compute_settings(group | {"lr": 1}, nodes)["lr"] for group in groups]
-            factor = " or ".join(sorted({f"{factor:.3g}" for factor in factors}))
-            momentum = "with less momentum" if any(map(rule.compute_rest, groups)) else "without momentum"
-            return (
-                f"{name} steps {kind} {momentum} and at {factor} times its learning rate, and adds an outer momentum "
-                f"of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer unchanged. The adapted optimizer "
-                "has matched DDP only on IID images and character-level text, in runs of 100 steps or more from "
-                "scratch, with an average of all nodes after each step; in other cases use `tree-allreduce` for "
-                "DDP's result"
-            )
-        if self.keep_optimizer or self.outer_momentum is not None:
-            return ""
-        return (
-            f"{name} cannot adapt the learning rate of {kind} to an outer momentum, so it uses no outer momentum, and "
-            "is less sample-efficient than DDP; use `tree-allreduce` for DDP's result, or try `outer_momentum: 0.8` "
-            "with a smaller learning rate"
-        )

@@ -1,10 +1,10 @@
 """The base class of `streaming` and `streaming-diloco`. It chooses between the two stream mixers, and labels runs."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Discriminator, Tag, TypeAdapter
+from pydantic import Discriminator, Field, Tag, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
@@ -12,6 +12,7 @@ from decentral.algorithms.mixers.streams.free_running import PacingOptions, Stre
 from decentral.algorithms.mixers.streams.pass_schedule import PassSchedule
 from decentral.algorithms.mixers.streams.scheduled import FragmentSchedule, ScheduledStreams
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.config.earlier_defaults import MAX_SLOWDOWN
 from decentral.config.options import InFile
 from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
@@ -53,15 +54,19 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     sync schedule, training is synchronous and runs on every transport, including NCCL. `auto` times the first steps,
     and then chooses the bits, the sync interval and the delay; it does not support `survive`. A fixed schedule, such as
     `{pass_steps: 1}` or `{fragments_per_step: 2, delay: 4}`, is reproducible bit for bit."""
+    max_slowdown: Annotated[int, Field(ge=1)] = MAX_SLOWDOWN
+    """Asynchronous nodes have equal weight in the loss, whatever their speed, as long as they are at most this many
+    times slower than the fastest of their group. A slower node counts less. With 1, all steps have equal weight, which
+    is faster if all nodes draw from the same data. That is automatic with an `EpochSampler` or an IID partition."""
 
     def build_mixer(self, **options: Any) -> Mixer:
         """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
         if self.schedule is None:
             return self.build_part(self.mixer_class, **options)
-        for option in fields(PacingOptions):
-            if getattr(self, option.name) != option.default:
+        for option in ("window", "budget", "max_slowdown"):
+            if getattr(self, option) != getattr(StreamingMethod, option):
                 raise ConfigError(
-                    f"found `{option.name}` with `schedule`, but that option applies only to asynchronous streams; "
+                    f"found `{option}` with `schedule`, but that option applies only to asynchronous streams; "
                     "omit one of them"
                 )
         schedule = _SCHEDULES.validate_python(self.schedule)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config import Checkpoint, Experiment, KeyPath
+from decentral.config.earlier_defaults import list_implied_options
 from decentral.config.rates import Refined, needs_rounds
 from decentral.config.user_code import digest_user_files
 from decentral.errors import ConfigError, Notice
@@ -338,7 +339,9 @@ def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:
     changeable = list(CHANGEABLE_KEYS)
     if prepared.algorithm.resumes_from_models:
         changeable.append("nodes")
-    for path, before, now in _find_differences(manifest.experiment, experiment.model_dump(mode="json")):
+    stored = manifest.experiment["algorithm"]
+    trained = manifest.experiment | {"algorithm": stored | list_implied_options(stored)}
+    for path, before, now in _find_differences(trained, experiment.model_dump(mode="json")):
         if path[0] in changeable:
             continue
         if before is _ABSENT and _is_default(experiment, path):

@@ -27,8 +27,8 @@ FAR_MOVES = (2, 3, 4)
 """Numbers of moves at once by which the learning rate is changed after no single move has helped."""
 BITS = (1, 2, 4, 8, 16)
 _KINDS = {"torch.optim.SGD": "SGD", "torch.optim.Muon": "Muon", "decentral.optim.Muon": "Muon"}
-"""Whose default is the first `outer_momentum` of a search, by optimizer; others have Adam's. A script's optimizer is
-not known, so "default" stands for leaving the option unset, and `move` goes on from `OUTER_MOMENTUM`."""
+"""Whose `outer_momentum: auto` is the first value of a search, by optimizer; others have Adam's. A script's optimizer
+is not known, so its search begins with `auto` itself, and `move` goes on from `OUTER_MOMENTUM`."""
 
 
 def list_options(section: Algorithm, topology: str, optimizer: str | None = None) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
 
     Args:
         topology: name of the topology, on which the default of `bits` depends.
-        optimizer: import path of the optimizer, on which the default of `outer_momentum` depends; None for a script,
+        optimizer: import path of the optimizer, on which `outer_momentum: auto` depends; None for a script,
             whose optimizer is not known.
     """
     options = section.model_dump() if isinstance(section, MethodSection) else {}
@@ -45,10 +45,11 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
         options["bits"] = "auto" if "auto" in (topology, schedule) else 16
         if schedule != "auto" and has_whole_passes(schedule):  # it has bits of its own
             del options["bits"]
-    if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
+    if options.get("outer_momentum") == "auto" and options["keep_optimizer"]:  # there is none then
+        del options["outer_momentum"]
+    if options.get("outer_momentum") == "auto" and optimizer is not None:
         defaults = PASS_OUTER_MOMENTA if has_whole_passes(options["schedule"]) else OUTER_MOMENTA
-        default = defaults.get(_KINDS.get(optimizer or "", "Adam"), OUTER_MOMENTUM)
-        options["outer_momentum"] = "default" if optimizer is None else default
+        options["outer_momentum"] = defaults.get(_KINDS.get(optimizer, "Adam"), OUTER_MOMENTUM)
     if section.name == "ddp" and options["compression"] != "low-rank":
         del options["rank"]
     if section.name == "allreduce" and options["every"] == 1:  # speed-ups and the limit refer to the plain method
@@ -117,7 +118,7 @@ def move(key: str, value: Any, direction: int) -> Any:
         widths_beyond = [bits for bits in BITS if (bits - width) * direction > 0]
         return min(widths_beyond, key=lambda bits: abs(bits - width), default=width)
     if key == "outer_momentum":
-        momentum = OUTER_MOMENTUM if value == "default" else value
+        momentum = OUTER_MOMENTUM if value == "auto" else value
         moved = round(1 - (1 - momentum) / FACTOR**direction, 2)  # the factor applies to the distance from 1
         return min(max(0.0, moved), 0.99)
     if key in ("every", "rank", "buffer"):

@@ -18,6 +18,7 @@ from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.report.budget_progress import show_budget_progress
 from decentral.experiment.report.progress import show_activity, show_progress
+from decentral.experiment.results.earlier_defaults import keep_comparison_defaults
 from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.simulation import compare_experiment, configure_torch
@@ -55,6 +56,7 @@ def measure_speedup(
         if detect_launcher() is None:  # the first rank repeats them
             warnings.simplefilter("ignore")
         experiment = choose_baselines(loaded.experiment, simulated=False)
+    experiment = keep_comparison_defaults(experiment, out if continues else None)
     loaded = replace(loaded, experiment=experiment)
     if not ranks.is_launched_by_decentral():
         warn_unused_settings(experiment, simulated=False, compared=True, tunes=tune)

@@ -20,7 +20,7 @@ from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.speedup import measure_speedup, simulate_speedup
 from decentral.experiment.report.quantities import format_value, in_seconds, to_printable
 from decentral.experiment.results.pooling import flatten_record
-from decentral.experiment.results.run_folder import name_run_folder
+from decentral.experiment.results.run_folder import adopt_run_folder, format_start, name_run_folder
 from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
 from decentral.experiment.setup.sites import has_local_data
 from decentral.experiment.setup.vectorization import NODE_BY_NODE
@@ -180,6 +180,8 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
     overrides = [*request.overrides, *cells[index].overrides]
     if request.simulated and cells[index].experiment.vectorize is None:
         overrides.append("vectorize=true")
+    if folder.plan.has_earlier_defaults:  # so that the cell runs as the finished ones did
+        adopt_run_folder(folder.locate_comparison(cell), format_start(has_earlier_defaults=True), resumes=True)
     compare = simulate_speedup if request.simulated else measure_speedup
     try:
         compare(request.file, overrides, out=folder.locate_comparison(cell), tune=request.tune, continues=True)

@@ -11,6 +11,7 @@ from decentral.config.data import Columns
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
+from decentral.experiment.results.earlier_defaults import keep_run_defaults
 
 
 def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
@@ -57,6 +58,7 @@ def _read_settings(run: Path) -> Mapping[str, Any] | None:
 
 def _follow_record(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
     """Return the experiment with the defaults, the checks and the rules for tables of the release that recorded it."""
+    experiment = keep_run_defaults(experiment, settings)
     if "test_may_have" not in settings:  # the key only dates the run
         experiment = experiment.as_predating_checks()
     if not isinstance(experiment.data, Columns):

@@ -140,9 +140,16 @@ def check_begun(folder: Path) -> None:
         raise ConfigError(f"{folder} is not a run folder: it has no started.json; give the folder of an earlier run")
 
 
-def format_start() -> str:
-    """Return the content of `started.json` for a run that begins now."""
-    return json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n"
+def format_start(*, has_earlier_defaults: bool = False) -> str:
+    """Return the content of `started.json` for a run that begins now; see `config/earlier_defaults.py`."""
+    defaults = {} if has_earlier_defaults else {"defaults": "0.6"}
+    return json.dumps({"started": datetime.now(UTC).isoformat(), **defaults}) + "\n"
+
+
+def has_earlier_defaults(folder: Path) -> bool:
+    """Whether release 0.5 or an earlier one has begun a folder, or the sweep that it belongs to."""
+    start = read_start(folder)
+    return '"started"' in start and '"defaults"' not in start
 
 
 def read_start(folder: Path) -> str:

@@ -52,6 +52,7 @@ from decentral.runtime.planning.method_loading import (
     build_algorithm,
     check_mixing_weights,
     is_user_algorithm,
+    list_data_differences,
     report_equal_weighting,
     warn_of_bias,
 )
@@ -191,7 +192,9 @@ class PreparedRun:
 
     def build_peer(self, node: int) -> Peer:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
-        return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
+        peer = self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
+        peer.has_same_data = not _list_data_differences(self.experiment, self.task)
+        return peer
 
     def build_communication(self, world: World, epoch: int) -> DDPCommunication:
         """Build how torch's DDP averages this rank's gradients in the run `epoch`, under `ddp` or `tree-allreduce`."""
@@ -266,12 +269,16 @@ def prepare(
     return prepared
 
 
+def _list_data_differences(experiment: Experiment, task: Task) -> list[str]:
+    is_split = task.data.shards is not None and task.data.stream is None  # the data set comes with its own split
+    return list_data_differences(experiment, is_split)
+
+
 def _bind_to_task(
     algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
 ) -> Algorithm:
     """Check that the algorithm suits the nodes' samples and models, and return it configured for them."""
-    is_split = task.data.shards is not None and task.data.stream is None  # the data set comes with its own split
-    warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
+    warn_of_bias(algorithm, _list_data_differences(experiment, task), method.algorithm.name)
     check_models(algorithm, task, experiment, method)
     check_samples_stay(algorithm, task, method)
     if has_averaged_model(algorithm, task):

@@ -38,6 +38,8 @@ class SweepPlan(Document):
     command: str
     """Command that reproduces the sweep."""
     cells: list[PlannedCell]
+    has_earlier_defaults: bool = True
+    """Whether release 0.5 or an earlier one has begun the sweep; see `config/earlier_defaults.py`."""
 
 
 class Outcome(Document):
@@ -73,7 +75,10 @@ class SweepFolder:
             PlannedCell(name=cell.name, title=cell.title, values=dict(cell.values), digest=cell.compute_digest(options))
             for cell in cells
         ]
-        folder = cls(path, SweepPlan(experiment=name, command=command, cells=planned))
+        is_earlier = False
+        with suppress(ConfigError):  # a new sweep has no plan yet
+            is_earlier = cls.read(path).plan.has_earlier_defaults
+        folder = cls(path, SweepPlan(experiment=name, command=command, cells=planned, has_earlier_defaults=is_earlier))
         try:
             path.mkdir(parents=True, exist_ok=True)
             names = {file.name for file in path.iterdir() if not file.name.startswith(".")} - {EXPERIMENT_FILE}

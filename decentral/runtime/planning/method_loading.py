@@ -146,20 +146,17 @@ def check_healing_topology(graph: Topology | None, at: KeyPath) -> None:
         )
 
 
-def warn_of_bias(algorithm: Algorithm, experiment: config.Experiment, is_split: bool, name: str) -> None:
-    """Warn if nodes hold different data and a hub method gives fast nodes more influence.
-
-    Args:
-        is_split: whether the data set has a split of its own.
-        name: the method's, for the message.
-    """
-    why = algorithm.describe_speed_bias()
-    if not why:
-        return
+def list_data_differences(experiment: config.Experiment, is_split: bool) -> list[str]:
+    """List why nodes may have different data; empty if all draw from one data set. `is_split`: it has its own split."""
     sections = experiment.partition, experiment.shift
     causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
-    causes += ["naturally partitioned"] if is_split else []
-    if causes:
+    return [*causes, "naturally partitioned"] if is_split else causes
+
+
+def warn_of_bias(algorithm: Algorithm, causes: Sequence[str], name: str) -> None:
+    """Warn if a hub method gives fast nodes more influence, and `list_data_differences` has found `causes`."""
+    why = algorithm.describe_speed_bias()
+    if why and causes:
         warnings.warn(
             f"{name} with {why}: the data is non-IID ({', '.join(causes)}), so the model will be biased toward the "
             f"data of fast nodes; {UNBIASED_METHODS}",

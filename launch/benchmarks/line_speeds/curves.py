@@ -32,6 +32,7 @@ POWERSGDS = [
     *(POWERSGD | {"rank": rank} for rank in (2, 3, 4, 6, 8, 12, 16, 24)),
     *(POWERSGD | {"rank": rank, "every": 2} for rank in (4, 6, 8)),
 ]
+STREAMING = {"name": "streaming", "outer_momentum": "auto"}
 SCHEDULES = [
     {"pass_steps": 1, "bits": 4, "warmup": 8},
     {"pass_steps": 1},
@@ -54,9 +55,9 @@ CURVES: dict[str, list[Contender]] = {
     POWERSGD_TUNED: [Centralized(method) for method in POWERSGDS],
     TREE_NESTEROV: [Contender(method, recipe=NESTEROV) for method in TREES],
     POWERSGD_NESTEROV: [Centralized(method, recipe=NESTEROV) for method in POWERSGDS],
-    AUTO: [Contender({"name": "streaming", "schedule": "auto"}, "auto")],
-    FIXED: [Contender({"name": "streaming", "schedule": schedule}, "auto") for schedule in SCHEDULES],
-    "streaming, asynchronous": [FreeRunning({"name": "streaming"}, "auto")],
+    AUTO: [Contender(STREAMING | {"schedule": "auto"}, "auto")],
+    FIXED: [Contender(STREAMING | {"schedule": schedule}, "auto") for schedule in SCHEDULES],
+    "streaming, asynchronous": [FreeRunning(STREAMING, "auto")],
     DDP_TUNED: [
         *(Centralized(DDP, recipe=recipe) for recipe in ({"lr": 0.01}, {}, {"lr": 0.04})),
         *(Centralized(DDP | {"every": every}) for every in (2, 4)),

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 SIZE = 12288
 PASS_BYTES = SIZE * 2.25 / 8
 """What a pair sends over its link in a pass of 2 bits, in each direction."""
-AUTO = {"name": "streaming", "schedule": "auto"}
+AUTO = {"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}
 
 
 def run_in_virtual_time(time: VirtualTime, schedule: Any, rounds: int = WARMUP_STEPS) -> set[PassPace]:

@@ -22,7 +22,7 @@ from tests.algorithms.contract.problems import shipped
 from tests.algorithms.contract.runs import peer_at
 from tests.algorithms.laws.methods import prepare_run
 
-pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:an all-reduce links")
+pytestmark = pytest.mark.filterwarnings("ignore:an all-reduce links")
 
 
 @pytest.mark.parametrize("nodes", [2, 8, 64])

@@ -18,8 +18,9 @@ from decentral.algorithms.mixers.streams.groups import build_streams
 from decentral.algorithms.mixers.streams.member import MOST_MISSED
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, bundle_packets
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.algorithms.updates.inner_step import InnerStep
 from decentral.compression.stream_code_table import CODES
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -33,7 +34,7 @@ from tests.algorithms.contract.runs import peer_at, sgd
 from tests.algorithms.laws.methods import prepare_run
 
 STEPS = 12
-pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:an all-reduce links")
+pytestmark = pytest.mark.filterwarnings("ignore:an all-reduce links")
 
 
 def step_with_outer_momentum(x: Matrix, gradients: Gradients, lr: float, momentum: float, outer_lr: float) -> Matrix:
@@ -63,6 +64,8 @@ ORACLES: dict[str, tuple[dict[str, Any], Callable[..., Matrix], tuple[float, ...
     "streaming-diloco": ({}, step_with_outer_momentum, (0.05, 0.9, 0.4)),
 }
 """Options of SGD at the rate 0.05; the equations; and the rate, momentum and outer rate that follow."""
+AUTO: dict[str, Any] = {"outer_momentum": "auto"}
+OUTER_MOMENTA = {"streaming": AUTO, "streaming-diloco": {}}
 
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)
@@ -71,7 +74,7 @@ ORACLES: dict[str, tuple[dict[str, Any], Callable[..., Matrix], tuple[float, ...
 def test_on_a_fast_network_a_method_follows_its_equations(name: str, bits: int) -> None:
     options, oracle, settings = ORACLES[name]
     problem, starts = Quadratics.draw(4, noisy_rounds=STEPS), np.ones((4, DIMENSION))
-    method = STREAMING_METHODS[name](local=sgd(0.05, **options), bits=bits, fragment=2)
+    method = STREAMING_METHODS[name](local=sgd(0.05, **options), bits=bits, fragment=2, **OUTER_MOMENTA[name])
     time = VirtualTime([1.0] * 4, lambda i, j: SimulatedLink(1e-3))
     run, _ = play_freely(method, graph("complete-4"), problem.answers(), starts, time, rounds=STEPS)
     expected = oracle(starts, problem.gradients(), *settings)
@@ -193,13 +196,15 @@ INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
         ("SGD", {"momentum": 0.9}, {"keep_optimizer": True}, None, 0),
         ("Adam", {}, {"keep_optimizer": True, "outer_momentum": 0.3}, None, 0.3),
         ("RMSprop", {}, {}, None, 0),
+        ("SGD", {"momentum": 0.9, "weight_decay": 0.5}, {"outer_momentum": None}, None, 0),
+        ("AdamW", {}, {"outer_momentum": None}, None, 0),
     ],
 )
 def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     kind: str, given: dict[str, Any], options: dict[str, Any], inner: dict[str, Any] | None, momentum: float
 ) -> None:
     constructor, given = getattr(torch.optim, kind), given | {"lr": 0.1}
-    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **options)
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **AUTO | options)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
     peer.round = 100  # the factor has grown
     state, expected = method.init(torch.ones(DIMENSION), peer), torch.nn.Parameter(torch.ones(DIMENSION))
@@ -211,38 +216,24 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     torch.testing.assert_close(state.x, expected.detach())
     assert mixer.outer_momentum == momentum
     assert {key: state.local.settings[key] for key in given} == given
-    assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
 
 
 @pytest.mark.parametrize(("schedule", "beta", "momentum"), [("auto", 0.0, 0), ("auto", 0.5, 0.5), ("auto", 0.95, 0.9)])
 def test_on_a_schedule_the_outer_momentum_is_at_most_adams_own(schedule: Any, beta: float, momentum: float) -> None:
     """A GAN with beta1 = 0 circled far from its data."""
     local = TorchOptimizerFactory(torch.optim.Adam, {"betas": (beta, 0.99)})
-    assert STREAMING_METHODS["streaming"](local=local, schedule=schedule).parts[1].outer_momentum == momentum
+    assert STREAMING_METHODS["streaming"](local=local, schedule=schedule, **AUTO).parts[1].outer_momentum == momentum
     assert (
         STREAMING_METHODS["streaming"](local=local, schedule=schedule, outer_momentum=0.7).parts[1].outer_momentum
         == 0.7
     )
 
 
-@pytest.mark.parametrize(
-    ("constructor", "words"),
-    [
-        (torch.optim.AdamW, "only on IID images and character-level text"),
-        (torch.optim.RMSprop, "less sample-efficient"),
-    ],
-)
-def test_the_notice_says_where_ddps_recipe_holds_and_names_the_trees(constructor: Any, words: str) -> None:
-    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor), schedule="auto")
-    assert words in method.describe_changes("streaming", 8)
-    assert "use `tree-allreduce` for DDP's result" in method.describe_changes("streaming", 8)
-
-
 @pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])
 def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None:
     """With the whole factor from the start, a transformer at DDP's best rate stayed at the loss of bigrams."""
     local = TorchOptimizerFactory(torch.optim.AdamW, {"lr": 1.0, "weight_decay": 0.5})
-    method = STREAMING_METHODS["streaming"](local=local, schedule="auto").for_topology(graph("complete-8"))
+    method = STREAMING_METHODS["streaming"](local=local, schedule="auto", **AUTO).for_topology(graph("complete-8"))
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
     peer.round = step - 1
     state = method.init(torch.ones(DIMENSION), peer)
@@ -257,7 +248,7 @@ def test_free_running_streams_let_the_factor_grow_unless_a_release_has_begun_the
     is_released: bool, factor: float
 ) -> None:
     """Such a run has had the whole factor. With a smaller one, it trained on to a loss that was a fifth higher."""
-    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(torch.optim.Adam, {"lr": 1.0}))
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(torch.optim.Adam, {"lr": 1.0}), **AUTO)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
     peer.round = 19
     state = method.init(torch.ones(DIMENSION), peer)
@@ -270,9 +261,9 @@ def test_free_running_streams_let_the_factor_grow_unless_a_release_has_begun_the
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="Muon needs torch 2.9")
 @pytest.mark.parametrize(("schedule", "momentum"), [("auto", 0.5), (None, 0), ({"delay": 2}, 0)])
 def test_muon_has_an_outer_momentum_only_with_whole_passes(schedule: Any, momentum: float) -> None:
-    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(Muon), schedule=schedule)
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(Muon), schedule=schedule, **AUTO)
     assert method.parts[1].outer_momentum == momentum
-    assert ("times its learning rate" in method.describe_changes("streaming", 8)) == bool(momentum)
+    assert isinstance(method.parts[0], InnerStep) == bool(momentum)
 
 
 EXPERIMENT = {
@@ -307,11 +298,6 @@ def evaluate(**settings: Any) -> list[Evaluation]:
 )
 def test_a_group_of_all_is_called_an_all_reduce(algorithm: Any, topology: str, label: str) -> None:
     assert prepare_run(EXPERIMENT | {"algorithm": algorithm, "topology": topology}).label == label
-
-
-def test_one_line_says_what_becomes_of_the_optimizer() -> None:
-    with pytest.warns(Notice, match="SGD without momentum and at 1.2 times its learning rate.*keep_optimizer"):
-        prepare_run(EXPERIMENT | {"optimizer": {"lr": 0.1, "momentum": 0.9}})
 
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)

@@ -24,6 +24,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "fedasync": {"every": 2},
     "fedfix": {"every": 2, "every_s": 2.5},
     "ringmaster": {"drop_after": 8},
+    "streaming": {"outer_momentum": "auto"},
     "streaming-diloco": {"outer_momentum": 0.6},  # at 0.9 it overshoots without any pause
 }
 FURTHER: dict[str, dict[str, Any]] = {

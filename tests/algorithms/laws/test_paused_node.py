@@ -73,7 +73,7 @@ def test_the_recursion_of_the_paper_is_harmed(name: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if name not in STREAMING_METHODS])  # no such option
+@pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if name not in STREAMING_METHODS])  # no paper's rule
 def test_a_node_that_is_ten_times_slower_changes_no_bit_of_the_papers_recursion(name: str) -> None:
     slow = Pauses((0.0,), slowdown=10.0)
     assert np.array_equal(measure_errors(name, slow), measure_errors(name, slow, max_slowdown=None))

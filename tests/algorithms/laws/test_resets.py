@@ -56,7 +56,7 @@ NOT_ALONE = {"slowmo, no average": "the share of a reset that gossip brings to a
 """Methods that need all nodes to write between the same two outer steps."""
 NO_KEPT_MEAN = ("sgp", "epidemic", "robust", "monna")
 """Methods in which one node's change does not move the plain mean by its share."""
-ASYNCHRONOUS_MOMENTUM = ("streaming", "streaming, auto", "streaming, 2 bits", "streaming-diloco")
+ASYNCHRONOUS_MOMENTUM = ("streaming", "streaming, 2 bits", "streaming-diloco")
 """An average across a reset gives nodes opposite momenta, which cancel only as far as the nodes sync equally often."""
 QUICK = ["streaming", "streaming, scheduled", "diloco", "gasloc", "slowmo", "gut", "qg-gutm", "ecd", "dsgd, overlapped"]
 QUICK += ["momentum-tracking", "sgp, overlapped", "gradient-tracking, overlapped"]

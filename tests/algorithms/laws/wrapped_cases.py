@@ -20,14 +20,16 @@ NODES = 3
 LEFT_OUT = REFUSALS | ELSEWHERE | {"gt-hsgd": "repeats each minibatch, which needs a closure"}
 """Methods that these cases lack, each with the reason."""
 
+STREAMING = {"name": "streaming", "outer_momentum": "auto"}  # which gives it a state that loads and resets concern
 CASES: dict[str, dict[str, Any]] = {
     **{name: build_wrap_arguments(name) for name in METHODS if name not in LEFT_OUT},
     "dsgd, overlapped": {"algorithm": {"name": "dsgd", "order": "adapt-while-communicate"}},
     "dsgd, mixing first": {"algorithm": {"name": "dsgd", "order": "combine-then-adapt"}},
+    "streaming": build_wrap_arguments("streaming") | {"algorithm": STREAMING},
     "streaming, auto": {"algorithm": "streaming", "topology": "auto"},
-    "streaming, 2 bits": {"algorithm": {"name": "streaming", "bits": 2, "fragment": 8}, "topology": "path"},
-    "streaming, scheduled": {"algorithm": {"name": "streaming", "schedule": {"fragments_per_step": 1, "delay": 2}}},
-    "streaming, passes": {"algorithm": {"name": "streaming", "schedule": {"pass_steps": 1}}},
+    "streaming, 2 bits": {"algorithm": STREAMING | {"bits": 2, "fragment": 8}, "topology": "path"},
+    "streaming, scheduled": {"algorithm": STREAMING | {"schedule": {"fragments_per_step": 1, "delay": 2}}},
+    "streaming, passes": {"algorithm": STREAMING | {"schedule": {"pass_steps": 1}}},
     "qg-dsgdm, pairwise": {"algorithm": {"name": "qg-dsgdm", "mixer": "pairwise"}},
 }
 FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits", "streaming, passes")

@@ -18,7 +18,6 @@ from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequ
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from tests.experiment.checkpoint.runs import NODES, Place
-from tests.experiment.notices import STREAMING, ignore
 from tests.support.event_log import EventLog
 
 pytestmark = pytest.mark.timeout(90)
@@ -72,10 +71,11 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
     assert last.test_loss < (rows[-1].test_loss or 0)
 
 
-@pytest.mark.parametrize("algorithm", ["streaming", "ad-psgd"])
+@pytest.mark.parametrize(
+    "algorithm", [{"name": "streaming", "outer_momentum": "auto"}, "ad-psgd"], ids=["streaming", "ad-psgd"]
+)
 @pytest.mark.parametrize("numbers", [3, 6], ids=["while draining", "while gathering the progress"])
 @pytest.mark.long
-@ignore(STREAMING)
 def test_a_skipped_measurement_is_made_up_for(
     algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event_log: EventLog
 ) -> None:

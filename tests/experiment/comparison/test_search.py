@@ -83,10 +83,12 @@ def test_a_poor_loss_is_worth_the_shortest_run() -> None:
 
 
 @pytest.mark.parametrize(
-    ("optimizer", "momentum"), [("torch.optim.SGD", 0.88), ("torch.optim.AdamW", 0.8), (None, "default")]
+    ("optimizer", "momentum"), [("torch.optim.SGD", 0.88), ("torch.optim.AdamW", 0.8), (None, "auto")]
 )
-def test_trials_of_streaming_begin_at_its_default_for_the_optimizer(optimizer: str | None, momentum: Any) -> None:
-    options = list_options(method_section("streaming")(name="streaming"), "auto", optimizer)
+def test_trials_of_streaming_begin_at_the_value_of_auto_for_the_optimizer(optimizer: str | None, momentum: Any) -> None:
+    section = method_section("streaming")
+    assert list_options(section(name="streaming"), "auto", optimizer) == {"bits": "auto"}
+    options = list_options(section(name="streaming", outer_momentum="auto"), "auto", optimizer)
     assert options == {"bits": "auto", "outer_momentum": momentum}
     assert move("outer_momentum", momentum, -1) < 0.85 < move("outer_momentum", momentum, 1)
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decentral.config.registry import class_of
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
@@ -39,12 +39,6 @@ def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
     assert torch.equal(load_models(place.simulate("old", resume="")), load_models(place.simulate("whole")))
 
 
-def test_streaming_says_that_it_knows_no_rate_for_an_optimizer(tmp_path: Path) -> None:
-    place = Place(tmp_path, algorithm="streaming", optimizer=CASES["multilayer-lookahead"])
-    with pytest.warns(Notice, match="streaming cannot adapt the learning rate of MultilayerLookahead"):
-        prepare_main_method(place.experiment())
-
-
 class Tagged(torch.optim.SGD):
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"tag": object()}
@@ -61,7 +55,7 @@ def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path
 
 @long
 @pytest.mark.parametrize("method", SIMULATED)
-@ignore(*OF_SOME_METHODS, "streaming cannot adapt the learning rate of")
+@ignore(*OF_SOME_METHODS)
 def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_path: Path) -> None:
     place, ends = Place(tmp_path, **choose_settings(method), rounds=6, checkpoint={}), set()
     for optimizer in CASES.values() if method in WITH_ALL else take_in_turn(method, [*CASES.values()], 2):

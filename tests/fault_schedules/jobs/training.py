@@ -37,7 +37,7 @@ def train(rank: "ScriptRank", model: Model) -> None:
     schedule = rank.network.schedule
     inputs = torch.full((SIZE,), 1.0 + decentral.rank(), dtype=torch.float64)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
-    algorithm = "streaming" if schedule.streams else "dsgd"
+    algorithm = {"name": "streaming", "outer_momentum": "auto"} if schedule.streams else {"name": "dsgd"}
     _, optimizer = decentral.wrap(model, sgd, algorithm=algorithm, topology=schedule.graph)
     rank.enter("load")
     if (checkpoint := rank.load(optimizer)) is not None:

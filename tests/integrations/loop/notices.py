@@ -4,8 +4,6 @@ import pytest
 
 IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
     "ignore:no paper describes",  # tests/cli/test_check.py
-    "ignore:.* steps .* without momentum",  # model/test_pieces.py
-    "ignore:.* steps .* with less momentum",  # optimizers/test_recipes.py
     "ignore:.* shrinks the learning rate of",  # tests/experiment/setup/test_starving_decay.py
     "ignore:.* the data is non-IID",  # tests/experiment/test_hub_runs.py
     "ignore:.* D2 needs all above",  # tests/runtime/planning/test_method_loading.py

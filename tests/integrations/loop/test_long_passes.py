@@ -33,7 +33,6 @@ def test_long_passes_get_one_warning_unless_a_link_is_the_limit() -> None:
     assert not list_warnings(1, is_held_back=False)
 
 
-@pytest.mark.filterwarnings("ignore:.*steps SGD without")
 def test_streams_warn_when_their_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processor_budget, "LONGEST_PAUSE_S", 0.25)  # many steps
     monkeypatch.setattr(processor_budget, "START_S", 0.0)

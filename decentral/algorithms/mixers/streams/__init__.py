@@ -13,7 +13,7 @@ schedule, begin with `scheduled`:
 
 For free-running ones, begin with `free_running`:
 
-    the protocol      responder, owner, member, messages, streaming_node, state, migration
+    the protocol      responder, owner, member, messages, node_weights, streaming_node, state, migration
     the model         model_access, shadow, due_fragments, device_copies, allocation
     pace and limits   pace, adaptation, rearrangement, pass_watch, statistics, costs, prediction
 

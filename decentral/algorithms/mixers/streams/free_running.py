@@ -8,8 +8,10 @@ is the number of exchanges that an owner has in flight at a time. An exchange ha
     owner -> members    reply with the mean
 
 At each node, a fragment is in at most one exchange at a time, not counting an exchange whose owner is late. So each
-exchange is a plain average of some nodes, whatever the order or delay of messages. A request for a fragment in flight
+exchange is an average of some nodes, whatever the order or delay of messages. A request for a fragment in flight
 waits or is declined.
+
+As a `mixer`, it takes plain means, so all steps have equal weight, and fast nodes count more than slow ones.
 
 Nodes need not agree on who takes part. An owner continues without members that take much longer than usual, and
 includes them again once they have answered. Until they answer, it takes over some of their fragments. If two nodes both

@@ -11,6 +11,7 @@ Offers and means are relative, that is, differences to the stream's last mean (t
 bits. A tag names a fragment's reference, so that members can tell whether they have the same one as the owner.
 """
 
+from itertools import compress
 from math import inf, nan
 
 from numpy import float32
@@ -20,6 +21,7 @@ from decentral.algorithms.mixers.streams.adaptation import LEAST_COMPARED, LEAST
 from decentral.algorithms.mixers.streams.due_fragments import list_owned
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, add_differences_, group_by_bits
+from decentral.algorithms.mixers.streams.node_weights import weigh_offers
 from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
@@ -199,8 +201,8 @@ def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own_offer: 
 
     `fused` only collects the operations. The replies and the change have their numbers once the caller has run it.
 
-    The owner's change is minus the sum of the offering members' changes, so the sum of their models stays the same in
-    spite of rounding. An owner that copies also adds `mean - own_offer`, and then that sum does change.
+    The owner's change is minus the weighted sum of the offering members' changes, so the weighted sum of their models
+    stays the same in spite of rounding. An owner that copies also adds `mean - own_offer`, and then that sum changes.
 
     Args:
         own_offer: the owner's snapshot plus its outer step, a temporary that may be overwritten.
@@ -210,19 +212,23 @@ def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own_offer: 
     stream = node.state.streams[head.stream]
     reference = node.get_reference(head)
     relative_offers = [offer for offer in poll.offers if offer.is_relative]
-    whole_offers = [offer for offer in poll.offers if not offer.is_relative]
+    weights = weigh_offers(node, poll)
+    by_weight: dict[float, list[Numbers]] = {}
+    for weight, offer in zip(weights, poll.offers, strict=True):
+        by_weight.setdefault(weight, []).append(offer)
     if (adaptation := stream.adaptation) is not None:
         head = head._replace(width=adaptation.bits)
         if adaptation.measures_agreement and len(relative_offers) >= LEAST_COMPARED:
             adaptation.record_agreement(_measure_agreement(node, head.fragment, relative_offers))
 
     mean = fused.create_temporary() if copies else own_offer
-    for bits, messages in group_by_bits(poll.offers).items():
-        fused.add_decoded_(mean, bits, messages)
+    for weight, offers in by_weight.items():
+        for bits, messages in group_by_bits(offers).items():
+            fused.add_decoded_(mean, bits, messages, weight)
     if reference is not None:
-        fused.add_(mean, reference, len(relative_offers))
-    terms = len(poll.offers) if copies else len(poll.offers) + 1
-    fused.scale(mean, mean, 1 / terms)
+        fused.add_(mean, reference, sum(compress(weights, (offer.is_relative for offer in poll.offers))))
+    total_weight = sum(weights) if copies else sum(weights) + 1
+    fused.scale(mean, mean, 1 / total_weight)
 
     # Members that have the reference get the mean as a difference to it, and the others get the whole mean.
     needs_whole = any(answer.act != Act.DECLINE and not answer.is_relative for answer in poll.answers.values())
@@ -244,9 +250,10 @@ def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own_offer: 
     if copies:
         fused.add_(change, mean)
         fused.add_(change, own_offer, -1.0)
-    for reply, offers in ((relative_reply, relative_offers), (whole_reply, whole_offers)):
-        if reply is not None:
-            add_differences_(fused, change, reply, offers, -1.0)
+    for reply in filter(None, (relative_reply, whole_reply)):
+        for weight, offers in by_weight.items():
+            answered = [offer for offer in offers if offer.is_relative == reply.is_relative]
+            add_differences_(fused, change, reply, answered, -weight)
     return change
 
 

@@ -73,6 +73,8 @@ class StreamMixer(StreamOptions, Mixer):
     """The streams of all nodes, set by `for_topology`. A stream's index is its position here."""
     grows_momentum: Internal[bool] = False
     """Whether a fragment's k-th outer step has a momentum of at most k / (k + 3). Meant for `outer_lr` = 1."""
+    max_slowdown: Internal[int] = 1
+    """The slowdown up to which free-running nodes count equally (`node_weights.py`); 1 for plain means."""
     spares: Internal[tuple[tuple[int, int], ...] | None] = field(default=None, repr=False)
     """Links that no stream uses while all nodes live. None unless the streams come from a plan of `topology: auto`;
     only then may members leave a group during the run."""

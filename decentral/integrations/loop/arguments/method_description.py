@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from decentral.config.earlier_defaults import list_implied_options, list_kept_options
 from decentral.config.options import PARSER_LOCK
 from decentral.interface.algorithm import Algorithm
 
@@ -60,12 +61,31 @@ def find_difference(saved: str, description: str, method: object) -> Difference 
     if saved_call.name != current_call.name:
         return Difference("algorithm", saved_call.name, current_call.name)
     if method is not None:
-        difference = next(_compare_options(saved_call.options, method, "algorithm"), None)
+        implied = {key: repr(value) for key, value in list_implied_options(_read_options(saved_call)).items()}
+        kept = {key: repr(getattr(method, key)) for key in find_kept_options(saved, method)}
+        difference = next(_compare_options(saved_call.options | implied | kept, method, "algorithm"), None)
         if difference is not None:
             return difference
     if saved_call.rest != current_call.rest:
         return Difference("topology", saved_call.rest.removeprefix(" on "), current_call.rest.removeprefix(" on "))
     return None
+
+
+def find_kept_options(saved: str, method: object) -> dict[str, Any]:
+    """Return the options that `method` leaves unset, and takes over from the saved description of an earlier run."""
+    saved_call = _parse(saved)
+    if saved_call.name != type(method).__name__:
+        return {}
+    return list_kept_options(vars(method) | {"name": saved_call.name}, _read_options(saved_call))
+
+
+def _read_options(call: _Call) -> dict[str, Any]:
+    """Return the name and the options of a description; an option that is no Python literal stays text."""
+    options: dict[str, Any] = dict(call.options)
+    for key, text in call.options.items():
+        with PARSER_LOCK, suppress(ValueError, SyntaxError):
+            options[key] = literal_eval(text)
+    return options | {"name": call.name}
 
 
 def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Difference]:

@@ -11,10 +11,13 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, Protocol, runtime_checkable
 
+from torch.utils.data import DistributedSampler
+
 from decentral.errors import ConfigError
 from decentral.runtime.coordination.data_position import DataPosition, count_numbers, join_spans
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
 
 UNKNOWN_LENGTH = 10**9
 """Stands for the number of batches that are left of a loader without a length."""
@@ -36,6 +39,7 @@ class Feed:
 
     Args:
         has_own_pace: whether nodes compute different numbers of gradients.
+        node: its method is told whether all nodes are known to draw from one shuffled data set.
 
     Attributes:
         has_loaded: whether the position stems from a checkpoint.
@@ -43,9 +47,10 @@ class Feed:
         rereads: whether own data are read up to the position after a resume; otherwise they begin anew.
     """
 
-    def __init__(self, world: World, coordination: Coordination, *, has_own_pace: bool) -> None:
+    def __init__(self, world: World, coordination: Coordination, node: Node, *, has_own_pace: bool) -> None:
         self._world = world
         self._coordination = coordination
+        self._node = node
         self._shares_work = has_own_pace or world.transport.survive
         self._loader: Iterable[Any] | None = None
         self._sampler: DividedSampler | None = None
@@ -87,6 +92,8 @@ class Feed:
         samplers = getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None)
         self._sampler = next((sampler for sampler in samplers if isinstance(sampler, DividedSampler)), None)
         self._loader = loader
+        is_shuffled_split = any(isinstance(sampler, DistributedSampler) and sampler.shuffle for sampler in samplers)
+        self._node.peer.has_same_data = self._sampler is not None or is_shuffled_split
         own = self.position.own
         if self._batches is not None or (self._batch_count and own.used):
             self.move_to(own.epoch, own.used_count, own.used, self._batch_count)

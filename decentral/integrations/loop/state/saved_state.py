@@ -23,18 +23,23 @@ Version 1 lacks `origin`, `layout`, `weights` and `tree`, and its `algorithm` ho
 
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from zlib import crc32
 
 from torch import Tensor
 
 from decentral.errors import ConfigError, Notice, find_stack_level
-from decentral.integrations.loop.arguments.method_description import find_difference
+from decentral.integrations.loop.arguments.method_description import (
+    describe_algorithm,
+    find_difference,
+    find_kept_options,
+)
 from decentral.integrations.loop.arguments.plans import Plan
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.watch.watcher import Watcher
+from decentral.interface.algorithm import Algorithm
 from decentral.runtime.launch.world import World
 from decentral.runtime.method_state import get_own_fields, pack_fields
 
@@ -101,6 +106,7 @@ class StateSaver:
             self._load_step(saved, change)
             return
         self.check(saved)
+        self._keep_earlier_defaults(saved)
         fields = get_own_fields(self.replica.state)
         if saved["version"] == 1:
             packed = pack_fields(dict(saved["algorithm"]), self.replica.state)
@@ -113,6 +119,19 @@ class StateSaver:
         if self.watcher.loads.can_be_stale:
             is_partial = len(loaded_fields) < len(fields)
             self.watcher.loads.see_state(saved.get("weights"), loaded_fields if is_partial else None)
+
+    def _keep_earlier_defaults(self, saved: Mapping[str, Any]) -> None:
+        """Go on with the defaults that a state was trained with, where the script leaves their options unset."""
+        plan = self.plan
+        kept = find_kept_options(saved["method"], plan.options)
+        if not kept:
+            return
+        assert isinstance(plan.options, Algorithm)
+        options = replace(plan.options, **kept)
+        plan.description = plan.description.replace(describe_algorithm(plan.options), describe_algorithm(options))
+        plan.options = options
+        plan.node_plan = replace(plan.node_plan, algorithm=replace(plan.node_plan.algorithm, **kept))
+        self.watcher.replace_method(plan.node_plan.algorithm)
 
     def _describe_other_job(self, saved: Mapping[str, Any]) -> str:
         """Return how the job that saved a state differs from this job, such as "4 nodes" or "another plan".
@@ -138,6 +157,7 @@ class StateSaver:
         if not self._has_averaged_local_parameters(saved):
             self._check_layout(saved)
             self.model.load_unrounded(saved.get("unrounded"))
+        self._keep_earlier_defaults(saved)
         self.replica.round = int(saved["round"])
         self.replica.restart()
         if self.world.speaks_for_job:

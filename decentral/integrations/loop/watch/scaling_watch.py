@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from decentral.interface.local_problem import ScaledGradient
 
@@ -14,19 +15,26 @@ class ScalingWatch:
     That parameter, the *probe*, is the first one that gets a gradient in a step.
     """
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._parameters = parameters
+    def __init__(self) -> None:
+        self._parameters: Sequence[Tensor] = ()
+        self._handles: list[RemovableHandle] = []
         self._probe: Tensor | None = None
         self._norm: Tensor | None = None
         self._version = 0
-        self._handles = [
+        self._is_removed = False
+
+    def watch(self, parameters: Sequence[Tensor]) -> None:
+        """Begin to measure the gradients of these parameters. Until then, `pop` finds nothing."""
+        self._parameters = parameters
+        self._handles += [
             parameter.register_post_accumulate_grad_hook(self._see_gradient)  # type: ignore[no-untyped-call]
             for parameter in parameters
-            if parameter.requires_grad
+            if parameter.requires_grad and not self._is_removed
         ]
 
     def remove(self) -> None:
         """Remove the hooks from the parameters. Only `see_average` measures from then on."""
+        self._is_removed = True
         for handle in self._handles:
             handle.remove()
 

@@ -26,6 +26,7 @@ from decentral.integrations.loop.watch.new_start import NewStart
 from decentral.integrations.loop.watch.reset_watch import NoWatch, ResetWatch
 from decentral.integrations.loop.watch.scaling_watch import ScalingWatch
 from decentral.integrations.loop.watch.script_collectives import SkippedStepWatch
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gradient, LossAndGradient, RepeatedGradient
 from decentral.interface.resets import ResetPhase
 from decentral.runtime.events import log_event
@@ -73,12 +74,9 @@ class Watcher:
 
     def __init__(self, world: World, replica: Replica, neighbors: Sequence[int]) -> None:
         self.replica = replica
-        model = replica.model
-        method = replica.algorithm.stepping_method
         coordination = replica.driver.coordination
         self.loads = NewStart(world, replica, lambda: self.is_in_loop)
-        follows_clipping = method.follows_clipping and world.size > 1 and not model.is_sharded
-        self.scaling = ScalingWatch(model.parameters if follows_clipping and not replica.is_plain else ())
+        self.scaling = ScalingWatch()
         self.common = CommonValues(replica)
         self.gradients = GradientHooks()
         self.log: StepLog | None = None
@@ -89,16 +87,32 @@ class Watcher:
         self.has_just_returned = False
         self.before_return: Callable[[], None] = lambda: None
         self._resets = NoWatch()
-        if method.follows_resets and len(model.x) and not replica.is_plain:
-            replica.expect_resets()
-            dtypes = [parameter.dtype for parameter in model.parameters]
-            has_rounds = not replica.is_asynchronous
-            self._resets = ResetWatch(model.x, model.layout, dtypes, lambda: replica.node.renewals, has_rounds)
+        if not replica.is_plain:
+            self._watch_for_method()
         self._first_gradient = FirstGradientCheck(coordination.reporter, neighbors if world.speaks_for_job else ())
         if world.size > 1 and not (replica.is_plain or replica.has_own_pace):
             SkippedStepWatch(world, coordination.reporter)
         self._explain_loss = partial(coordination.explain_loss, neighbors=neighbors)
         replica.driver.watch.explain = self._explain_loss
+
+    def _watch_for_method(self) -> None:
+        """Begin to measure the script's clipping and to find its resets, as far as the method follows them."""
+        replica = self.replica
+        model = replica.model
+        method = replica.algorithm.stepping_method
+        if method.follows_clipping and replica.node.peer.nodes > 1 and not model.is_sharded:
+            self.scaling.watch(model.parameters)
+        if method.follows_resets and len(model.x):
+            replica.expect_resets()
+            dtypes = [parameter.dtype for parameter in model.parameters]
+            has_rounds = not replica.is_asynchronous
+            self._resets = ResetWatch(model.x, model.layout, dtypes, lambda: replica.node.renewals, has_rounds)
+
+    def replace_method(self, algorithm: Algorithm) -> None:
+        """Start anew with other options of the method, which send the same messages. No round may be under way."""
+        self.replica.algorithm = self.replica.node.algorithm = algorithm
+        self.replica.restart()
+        self._watch_for_method()
 
     @property
     def waits_since(self) -> float | None:

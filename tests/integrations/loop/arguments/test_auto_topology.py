@@ -29,7 +29,7 @@ for _ in range(5):
 torch.save(decentral.state_dict(optimizer), saved)
 print("steps", decentral.stats(optimizer)["steps"])
 """
-pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:an all-reduce links")
+pytestmark = pytest.mark.filterwarnings("ignore:an all-reduce links")
 
 
 def run(folder: Path, *words: str) -> str:

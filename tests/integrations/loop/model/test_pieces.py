@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from decentral.algorithms.updates.quasi_global_momentum import MomentumRule
-from decentral.errors import Notice
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.session import Session
 from decentral.interface import weight_sample
@@ -115,8 +114,7 @@ def test_the_first_model_and_the_merge_go_in_pieces(monkeypatch: pytest.MonkeyPa
         torch.testing.assert_close(model.state_dict(), first, rtol=0, atol=1e-4)
         assert torch.equal(model[3].weight, first["3.weight"])
 
-    with pytest.warns(Notice, match="Streaming steps SGD without momentum"):
-        in_sessions(work, 2)
+    in_sessions(work, 2)
 
 
 @pytest.mark.parametrize("is_large", [False, True])

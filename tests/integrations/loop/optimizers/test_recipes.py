@@ -1,4 +1,4 @@
-"""Under `streaming`, a recipe for DDP keeps its meaning: its clipping, and several optimizers beside each other."""
+"""Under an outer momentum, a recipe for DDP keeps its meaning: its clipping, and a list of optimizers."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 from decentral.algorithms.updates.clipping import ClipHistory
-from decentral.errors import Notice
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.interface.local_problem import ScaledGradient
@@ -20,7 +19,8 @@ from tests.integrations.loop.every_method import in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = [IGNORE_NOTICES_OF_METHODS, pytest.mark.filterwarnings("ignore:.* the same first gradient")]
-EACH_STEP = {"name": "streaming", "schedule": {"pass_steps": 1}}
+AUTO = {"name": "streaming", "outer_momentum": "auto"}
+EACH_STEP = AUTO | {"schedule": {"pass_steps": 1}}
 FACTOR = 2 ** (1 / 3)
 
 
@@ -44,6 +44,7 @@ def step_with_lengths(model: nn.Module, optimizer: Any, lengths: Sequence[float]
         (1, {}, [1, 0.5, 1.1, FACTOR]),
         (9, {}, [3, 0.5, 1.1, 3]),
         (1, {"keep_optimizer": True}, [1, 0.5, 1, 1]),
+        (1, {"outer_momentum": None}, [1, 0.5, 1, 1]),
     ],
 )
 def test_sgd_is_clipped_at_a_higher_threshold_also_after_a_resume(
@@ -101,15 +102,14 @@ def test_optimizers_beside_muon_each_keep_the_rest_of_their_momentum() -> None:
         joint.step()
         return seen
 
-    with pytest.warns(Notice, match="Muon and AdamW and SGD with less momentum .* outer momentum of 0.5;"):
-        (muon, adam, sgd), _ = in_sessions(work, 2)
+    (muon, adam, sgd), _ = in_sessions(work, 2)
     factor = FACTOR**0.01  # in the first of a hundred steps
     assert [muon["momentum"], adam["betas"][0], sgd["momentum"]] == pytest.approx([0.9, 0.8, 0.8])
     assert [muon["lr"], adam["lr"], sgd["lr"]] == pytest.approx([factor / 2, factor / 2, 1])
     assert [muon["weight_decay"], adam["weight_decay"]] == pytest.approx([0.1 / factor, 0.01 / factor])
 
 
-@pytest.mark.parametrize("algorithm", [EACH_STEP, "streaming"], ids=["scheduled", "free"])
+@pytest.mark.parametrize("algorithm", [EACH_STEP, AUTO], ids=["scheduled", "free"])
 def test_a_state_without_an_outer_momentum_gets_one(algorithm: Any) -> None:
     """Releases saved none for lists of optimizers, whose smaller inner rate now relies on it."""
 
@@ -128,5 +128,4 @@ def test_a_state_without_an_outer_momentum_gets_one(algorithm: Any) -> None:
         step_with_lengths(resumed, optimizer, [1, 2], 9)
         return [had_none, wrapped.replica.state.mixer.momentum is None]
 
-    with pytest.warns(Notice):
-        assert in_sessions(work, 2) == [[True, False]] * 2
+    assert in_sessions(work, 2) == [[True, False]] * 2

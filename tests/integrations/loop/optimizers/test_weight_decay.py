@@ -9,7 +9,7 @@ from torch import nn
 from decentral.integrations.loop.session import Session
 from tests.integrations.loop.every_method import in_sessions
 
-pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:the first optimizer.step")
+pytestmark = pytest.mark.filterwarnings("ignore:the first optimizer.step")
 
 STEPS = 30
 DECAYS = (0.5, 0.1, 0.0)

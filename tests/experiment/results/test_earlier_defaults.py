@@ -1,0 +1,78 @@
+"""What release 0.5 has begun goes on with its defaults of `streaming`, and nothing else does."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import decentral
+from decentral.errors import ConfigError
+from decentral.experiment.jobs.speedup import simulate_speedup
+from decentral.experiment.jobs.sweep import SweepRequest, run_cell
+
+RELEASED = Path(__file__).parents[2] / "released" / "85a04de2"
+COMPARISON = """
+{nodes: 2, rounds: 2, data: digits, model: linear, diagnostics: [], clock: {gradient_s: 0.01}, topology: complete,
+ algorithm: streaming, compare: [{algorithm: {name: streaming, outer_momentum: 0.5}}], baselines: [], sweep: %s}
+"""
+EARLIER = [("auto", 1), (0.5, 1)]
+TODAY = [(None, 12), (0.5, 12)]
+
+
+def read_options(folder: Path) -> list[tuple[Any, int]]:
+    """Return `outer_momentum` and `max_slowdown` of each run in a folder."""
+    sections = [json.loads(path.read_text())["algorithm"] for path in sorted(folder.rglob("config.json"))]
+    return [(section["outer_momentum"], section["max_slowdown"]) for section in sections]
+
+
+def remove_key(path: Path, key: str) -> None:
+    """Make a file as release 0.5 has written it."""
+    document = json.loads(path.read_text())
+    del document[key]
+    path.write_text(json.dumps(document))
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+def test_a_released_run_keeps_its_outer_momentum_through_further_resumes(tmp_path: Path) -> None:
+    run, file = Path(shutil.copytree(RELEASED / "run-streams", tmp_path / "run")), str(RELEASED / "streams.yaml")
+    with pytest.raises(ConfigError, match='; the checkpoint has "auto"'):
+        decentral.simulate(file, resume=run, **{"algorithm.outer_momentum": 0})
+    for rounds in 41, 42:
+        decentral.simulate(file, resume=run, rounds=rounds)
+        assert read_options(run) == [("auto", 12)]
+
+
+def test_a_new_run_resumes_without_one(tmp_path: Path) -> None:
+    run, file = tmp_path / "run", str(RELEASED / "streams.yaml")
+    decentral.simulate(file, out=run, rounds=2)
+    decentral.simulate(file, resume=run, rounds=3)
+    assert read_options(run) == [(None, 12)]
+
+
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_a_comparison_keeps_the_defaults_that_it_was_begun_with(is_earlier: bool, tmp_path: Path) -> None:
+    file, out = tmp_path / "compared.yaml", tmp_path / "out"
+    file.write_text(COMPARISON % "{}")
+    simulate_speedup(file, ["compare=[]"], out=out)
+    for folder in out.glob("00-*"):
+        shutil.rmtree(folder)
+    if is_earlier:
+        remove_key(out / "started.json", "defaults")
+    simulate_speedup(file, out=out, continues=True)
+    assert read_options(out) == (EARLIER if is_earlier else TODAY)
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_so_do_the_missing_cells_of_a_sweep(is_earlier: bool, tmp_path: Path) -> None:
+    file, out = tmp_path / "swept.yaml", tmp_path / "out"
+    file.write_text(COMPARISON % "{seed: [0, 1]}")
+    request = SweepRequest(file, ["vectorize=false"], out, continues=True, simulated=True)
+    request.create_folder(request.read_cells())
+    if is_earlier:
+        remove_key(out / "sweep.json", "has_earlier_defaults")
+    for index in 0, 1:
+        run_cell(request, index)
+    assert read_options(out) == 2 * (EARLIER if is_earlier else TODAY)
