@@ -4,26 +4,31 @@ This module patches nothing, and needs neither `decentral.init` nor `decentral.w
 """
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any, Literal
-from weakref import WeakKeyDictionary, finalize
+from weakref import WeakKeyDictionary, finalize, ref
 
 import networkx as nx
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 
-from decentral.compression.trees.block_codes import TREE_CODES
-from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
 from decentral.errors import ConfigError
+from decentral.patches.ddp_internals import divides_by_active_ranks, find_owning_ddp, has_joined
+from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.trees.agreement import agree_on_packing, check_same_settings
-from decentral.runtime.trees.average import TreeAverage, TreeRank
+from decentral.runtime.trees.average import TreeAverage, TreeRank, refuse_graph_capture
 from decentral.runtime.trees.group_lanes import find_message_device, open_group_lanes
+from decentral.runtime.trees.hook_memory import HookMemory
 from decentral.topology.trees.routes import Routes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from decentral.runtime.launch.world import World
 
 _NUMBERS: "WeakKeyDictionary[Any, Iterator[int]]" = WeakKeyDictionary()
 """By process group, counts the states that have connected, which all ranks do in the same order."""
@@ -48,14 +53,16 @@ class TreeState:
         process_group: the process group of the `DistributedDataParallel` model. Default: torch's default group.
 
     Raises:
-        ConfigError: if an argument is invalid. If no process group exists yet, the graph is checked in the first
-            backward pass instead.
+        ConfigError: if an argument is invalid, or `decentral.init` was given `survive`. If no process group exists
+            yet, the first backward pass raises it instead.
 
     Example:
         >>> state = decentral.TreeState("ring", bits=2)
         >>> state.state_dict()["step"]
         0
     """
+
+    _nodes: tuple[Routes, int] | None
 
     def __init__(
         self,
@@ -67,49 +74,99 @@ class TreeState:
     ) -> None:
         if type(bits) is not int or bits not in TREE_CODES:
             raise ConfigError(f"found bits={bits!r}; required: one of {', '.join(map(str, TREE_CODES))}")
+        self._reset(topology, bits, ranks_per_node, process_group)
+        if dist.is_initialized():
+            self._nodes = self._read_nodes()
+
+    def _reset(self, topology: Any, bits: int, ranks_per_node: int | Literal["host"] | None, group: Any) -> None:
         self.topology = topology
         self.bits = bits
         self.ranks_per_node = ranks_per_node
-        self.process_group = process_group
+        self.process_group = group
         self._needs_group = False
-        self._memory = TreeMemory()
-        self._nodes: tuple[Routes, int] | None = None
+        self._memory = HookMemory()
+        self._nodes = None
         self._average: TreeAverage | None = None
-        if dist.is_initialized():
-            self._nodes = self._read_nodes()
+        self._models: dict[Tensor, ref[DistributedDataParallel] | None] = {}  # by parameter; None if there is none
+        self._join_factor: Tensor | None = None  # of the step under way
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, with which a resumed run is bitwise identical. Call it between steps.
 
         Returns:
-            A dict with `"step"`, the number of all-reduces so far, and `"errors"`, which below 4 bits is a list with
-            one error-feedback tensor per parameter. The errors differ between ranks, so each rank saves its own.
+            A dict with `"step"`, the number of all-reduces so far, and `"errors"`, which below 4 bits has the error
+            feedback of each parameter. The errors differ between ranks, so each rank saves its own, as
+            `torch.distributed.checkpoint` does.
         """
-        errors = self._memory.copy_errors()
-        return {"step": self._memory.step, "errors": [errors[number] for number in sorted(errors)]}
+        return self._memory.save(has_error_feedback(self.bits))
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Load the state that `state_dict` returned on this rank, for the same model and the same DDP arguments.
+        """Load what `state_dict` returned for the same model, on all ranks or on some, between any two steps.
+
+        The ranks agree on the step in the next backward pass. A rank takes only its own errors, and only if its node
+        has as many ranks as before.
 
         Raises:
             ConfigError: if the argument is not such a state.
         """
-        if not _is_saved_state(state_dict):
-            raise ConfigError(
-                "found something other than the state of a TreeState; required: the result of TreeState.state_dict()"
-            )
-        errors = {number: error.to(torch.float32, copy=True) for number, error in enumerate(state_dict["errors"])}
-        self._memory = TreeMemory(int(state_dict["step"]), errors)
+        self._memory.load(state_dict)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the connections and the process group out of a copy, as DDP leaves out its own."""
-        needs_group = self._needs_group or self.process_group not in (None, dist.group.WORLD)
-        return vars(self) | {"process_group": None, "_needs_group": needs_group, "_nodes": None, "_average": None}
+        return {
+            "topology": self.topology,
+            "bits": self.bits,
+            "ranks_per_node": self.ranks_per_node,
+            "_needs_group": self._needs_group or self.process_group not in (None, dist.group.WORLD),
+            "saved": self.state_dict(),
+        }
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._reset(state["topology"], state["bits"], state["ranks_per_node"], None)
+        self._needs_group = state["_needs_group"]
+        if "saved" in state:
+            self.load_state_dict(state["saved"])
+        else:  # pickled by release 0.5
+            errors = state["_memory"].copy_errors()
+            self.load_state_dict({"step": state["_memory"].step, "errors": [errors[key] for key in sorted(errors)]})
 
     def _average_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
+        refuse_graph_capture()  # before anything that would fail in a capture with an error of its own
+        gradient = bucket.buffer()
+        parameters = bucket.parameters()
         if self._average is None:
-            self._average = self._connect(bucket.buffer().device)
-        return self._average.average_bucket(bucket, self._memory)
+            self._average = self._connect(gradient.device)
+        average = self._average
+        model = self._find_model(parameters, average)
+        if average.begins_step(bucket.index()):
+            self._join_factor = self._compute_join_factor(model, gradient.device)
+        if self._join_factor is not None:
+            gradient.mul_(self._join_factor)
+        if not gradient.is_sparse:
+            self._memory.prepare_bucket(average.number_parameters(parameters), average.place.ranks_per_node)
+        return average.average_bucket(bucket, self._memory.current)
+
+    def _find_model(self, parameters: Sequence[Tensor], average: TreeAverage) -> DistributedDataParallel | None:
+        """Return the DDP of a bucket. Its parameters are numbered in the model's order, which no bucket changes."""
+        if parameters[0] in self._models:
+            known = self._models[parameters[0]]
+            if known is None:
+                return None
+            if (model := known()) is not None:
+                return model
+        model = find_owning_ddp(parameters[0], self)
+        owned = parameters if model is None else [*model.parameters()]
+        average.number_parameters(owned)
+        self._models |= dict.fromkeys(owned, None if model is None else ref(model))
+        return model
+
+    def _compute_join_factor(self, model: DistributedDataParallel | None, device: torch.device) -> Tensor | None:
+        """Return the ratio of all ranks to those that have not joined, if `Join` asks to divide by the latter."""
+        if model is None or not divides_by_active_ranks(model):
+            return None
+        active = torch.full((), float(not has_joined()), dtype=torch.float32, device=device)
+        dist.all_reduce(active, group=self.process_group)
+        return dist.get_world_size(self.process_group) / active
 
     def _connect(self, device: torch.device) -> TreeAverage:
         """Agree with the other ranks on the trees, and open the lanes to the neighbors."""
@@ -125,6 +182,12 @@ class TreeState:
 
     def _read_nodes(self) -> tuple[Routes, int]:
         """Return the routes among the nodes, and the number of ranks of each."""
+        world = _find_world()
+        if world is not None and world.transport.survive:
+            raise ConfigError(
+                "found a TreeState in a job with `survive`, but DDP and its hook need every rank; remove `survive`, or "
+                'replace DDP by decentral.wrap(model, optimizer, algorithm="streaming")'
+            )
         if self._needs_group and self.process_group is None:
             raise ConfigError(
                 "found a copy of a TreeState for a subgroup, but process groups are not copied; set its "
@@ -154,12 +217,10 @@ class TreeState:
 
     def _count_ranks_per_node(self, ranks: int) -> int:
         has_fewer_nodes = isinstance(self.topology, nx.Graph) and len(self.topology) < ranks
-        if self.ranks_per_node is None and "decentral.integrations.loop.job" in sys.modules:
-            from decentral.integrations.loop.job import get_session, has_session
-
+        if self.ranks_per_node is None and (world := _find_world()) is not None:
             is_graph_of_ranks = isinstance(self.topology, nx.Graph) and not has_fewer_nodes
-            if has_session() and get_session().world.ranks.size > 1 and not is_graph_of_ranks:
-                return get_session().world.ranks.size
+            if world.ranks.size > 1 and not is_graph_of_ranks:
+                return world.ranks.size
         if self.ranks_per_node is None and not has_fewer_nodes:
             return 1
         from decentral.runtime.launch.launchers.detection import detect_launcher
@@ -172,14 +233,16 @@ class TreeState:
         return of_host if len(self.topology) * of_host == ranks else 1
 
 
-def _is_saved_state(content: object) -> bool:
-    if not isinstance(content, Mapping) or content.keys() != {"step", "errors"}:
-        return False
-    errors = content["errors"]
-    are_tensors = isinstance(errors, list | tuple) and all(isinstance(error, Tensor) for error in errors)
-    return are_tensors and isinstance(content["step"], int | Tensor)
+def _find_world() -> "World | None":
+    """Return the job of `decentral.init`, if the script has called that."""
+    if "decentral.integrations.loop.job" not in sys.modules:
+        return None
+    from decentral.integrations.loop.job import get_session, has_session
+
+    return get_session().world if has_session() else None
 
 
+@exclude_from_compilation
 def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
     """A DDP communication hook that all-reduces quantized gradients along spanning trees of a graph.
 
@@ -195,7 +258,8 @@ def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future
         A future that holds the averaged bucket.
 
     Raises:
-        ConfigError: in the first backward pass, if the graph or the number of bits differs between ranks.
+        ConfigError: in the first backward pass, if the graph or the number of bits differs between ranks; and in the
+            capture of a CUDA graph.
 
     Example:
         >>> decentral.init()  # or torch.distributed.init_process_group

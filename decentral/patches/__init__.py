@@ -10,16 +10,17 @@ exists, delete the module. Patches hold no logic of training: they import only `
     checkpoint_callers     why torch asks an optimizer for its state   frames of torch.distributed.checkpoint
     checkpoint_planners    distributed checkpoints with every node     replacing methods of torch's planners
     collective_count       the collectives that a script has begun     a private method of a group; frames
-    ddp_internals          the running DDP; buckets; ignored tensors   private attributes of DDP
+    ddp_internals          a hook's DDP; `Join`; buckets; hooks        private attributes of DDP and tensors
     distributed_calls      a script's collectives under a guard        replacing methods and functions of torch
     error_texts            the cause of a RuntimeError                 searching the error's text
     gloo_groups            gloo groups on one device, and their end    private options; provoking a timeout
     gloo_waits             waits that end with their connection        calling a C++ method by its symbol
     gradient_watch         a call before a gradient's first use        changing the gradient's class
+    instances              the objects of a class                      the garbage collector's references
     lazy_dynamo            optimizers without importing dynamo         bypassing decorators of torch.optim
     module_hooks           hooks that copies of a module do not have   setting the module's `__reduce_ex__`
     replaced_print         numba in a script that has its own `print`  replacing `print` while numba loads
-    schedulers             the schedulers of an optimizer              the garbage collector's references
+    schedulers             the schedulers of an optimizer              `instances`; private attributes
     spawned_process        whether a worker imports the main script    a private flag of multiprocessing
     stream_writes          all text that a process prints              replacing a stream's `write`
     torch_names            base classes of layers; trees of tensors    importing private names

@@ -2,10 +2,12 @@
 
 `get_state_dict` and `set_state_dict` step a new optimizer only to create its state, which must not begin a round. And
 their options decide whether a state can hold further keys. torch tells an optimizer and its hooks neither, so this
-module reads both from the frames of the running functions.
+module reads both from the frames of the running functions. Nor does `load` tell an object, when it asks for its state,
+which keys the checkpoint has.
 """
 
 import sys
+from collections.abc import Collection
 from types import FrameType
 
 from decentral.patches.foreign_changes import warn_of_change
@@ -14,6 +16,8 @@ _PACKAGE = "torch.distributed.checkpoint"
 _STATE_DICT_MODULE = f"{_PACKAGE}.state_dict"
 _CREATES_STATE = "_init_optim_state"
 _OPTIONS_VARIABLE = "info"
+_LOADER_MODULE = f"{_PACKAGE}.state_dict_loader"
+_READER_VARIABLE = "storage_reader"
 
 
 def is_checkpoint_package_imported() -> bool:
@@ -47,6 +51,19 @@ def has_state_dict_option(name: str) -> bool:
         variable = f"{_STATE_DICT_MODULE}.{caller.f_code.co_name}.{_OPTIONS_VARIABLE}.{name}"
         warn_of_change(variable, "a checkpoint with that option may fail to load")
     return bool(getattr(options, name, False))
+
+
+def list_keys_being_loaded() -> Collection[str] | None:
+    """Return the flat keys of the checkpoint if its `load` is asking for the state that it will fill; else None."""
+    caller = _find_caller()
+    if caller is None or caller.f_globals.get("__name__") != _LOADER_MODULE:
+        return None
+    reader = caller.f_locals.get(_READER_VARIABLE)
+    if reader is None:
+        warn_of_change(f"{_LOADER_MODULE}.load.{_READER_VARIABLE}", "a load on more ranks may fail")
+        return None
+    keys: Collection[str] = reader.read_metadata().state_dict_metadata.keys()
+    return keys
 
 
 def _is_of_state_dict_module(frame: FrameType) -> bool:

@@ -7,7 +7,6 @@ C++ API has no binding in Python, and is called by its symbol.
 """
 
 import ctypes
-import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
@@ -16,6 +15,7 @@ from threading import Thread, current_thread
 import torch
 from torch.distributed import Work
 
+from decentral.patches.foreign_changes import warn_of_change
 from decentral.patches.gloo_groups import INSTANT
 
 _LIFETIME = timedelta(days=36_500)  # gloo counts nanoseconds in 63 bits
@@ -39,11 +39,14 @@ class ConnectionWatch:
         except RuntimeError:  # the connection has ended already, so no transfer can begin
             return
         if _find_abort(sentinel) is None:
-            warnings.warn(
-                f"with torch {torch.__version__}, a neighbor that fails in the middle of a message over gloo is "
-                "noticed only after `timeout_s`, and never with `survive`; use torch 2.8 to 2.14",
-                stacklevel=1,
-            )
+            if (
+                type(sentinel) is Work
+            ):  # other work is that of a group which wraps gloo, and no fault of torch's version
+                warn_of_change(
+                    "c10d::ProcessGroupGloo::RecvWork::abort",
+                    "a neighbor that fails in the middle of a message over gloo is noticed only after `timeout_s`, and "
+                    "never with `survive`",
+                )
             return
         thread = Thread(target=self._watch, args=(sentinel,), name="gloo watch", daemon=True)
         self._watching = thread, sentinel

@@ -3,17 +3,30 @@
 Optimizers import dynamo in their constructor, to exclude themselves from torch.compile, and in each step, to break
 compiled graphs. No option turns that off. But as long as nobody has imported dynamo, nothing is compiled, and both can
 be left out. If torch changes, optimizers take their ordinary way, and only the time of the import is lost.
+
+`torch.compiler.disable` imports dynamo too, so our own functions are excluded by the private form that waits for their
+first call.
 """
 
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 from torch.optim import Optimizer
 
+from decentral.patches.foreign_changes import require_attribute
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
 _CACHE = "__dynamo_disable"
 """Attribute in which torch keeps the version of a function that is excluded from compilation."""
+
+
+def exclude_from_compilation(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Keep torch.compile out of a hook, which on CPUs it would trace if a compiled function calls `backward`."""
+    excluded: Callable[_Arguments, _Result] = require_attribute(torch, "_disable_dynamo", "run its hooks")(function)
+    return excluded
 
 
 def defer_exclusion() -> None:

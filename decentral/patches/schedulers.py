@@ -5,7 +5,6 @@ So schedulers are found through the garbage collector, which does not see object
 of a `SequentialLR` or a `ChainedScheduler` are private too.
 """
 
-import gc
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,28 +12,17 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
 
 from decentral.patches.foreign_changes import require_attribute
+from decentral.patches.instances import find_instances
 
 
 def find_schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     """Return the schedulers of these optimizers, sorted by class name, without those that are part of another."""
     if "initial_lr" not in optimizers[0].param_groups[0]:  # a scheduler would have added this key
         return []
-    # Each scheduler refers to its class. A list of all objects would also hold the tuples that other threads are
-    # building, which makes CPython raise SystemError there.
-    schedulers = [
-        candidate
-        for candidate in gc.get_referrers(*_list_subclasses(LRScheduler))
-        if issubclass(type(candidate), LRScheduler) and getattr(candidate, "optimizer", None) in optimizers
-    ]
+    schedulers = [found for found in find_instances(LRScheduler) if getattr(found, "optimizer", None) in optimizers]
     parts = [part for scheduler in schedulers for part in _list_parts(scheduler)]
     outermost = [scheduler for scheduler in schedulers if scheduler not in parts]
     return sorted(outermost, key=lambda scheduler: type(scheduler).__name__)
-
-
-def _list_subclasses(base: type) -> list[type]:
-    """Return a class and all classes that derive from it."""
-    children: list[type] = base.__subclasses__()
-    return [base, *(subclass for child in children for subclass in _list_subclasses(child))]
 
 
 def _list_parts(scheduler: object) -> Any:

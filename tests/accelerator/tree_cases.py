@@ -75,7 +75,7 @@ def forbid_waits() -> Iterator[None]:
 
 def hook_without_waits(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Call `tree_hook`, which may wait in its first two steps. It runs in autograd's thread."""
-    if state._memory.step <= 2:
+    if state._memory.current.step <= 2:
         return decentral.tree_hook(state, bucket)
     with forbid_waits():
         return decentral.tree_hook(state, bucket)

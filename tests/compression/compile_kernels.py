@@ -25,6 +25,7 @@ from decentral.compression import Space, build_compressor, building, compressor,
 from decentral.compression.fusion import fused_pass
 from decentral.compression.stream_code_table import CODES
 from decentral.compression.trees import bucket
+from decentral.compression.trees.block_codes import is_rotated
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.norms import Matrix
 from decentral.runtime.trees.average import TreeAverage, TreeRank
@@ -154,7 +155,10 @@ def run_trees() -> None:
             )
             for step, skipped in ((1, 0), (2, 1), (16, 0)):
                 gradient = torch.zeros(skipped + sum(matrix.size for matrix in matrices), dtype=dtype)[skipped:]
-                for stage in program.list_stages(gradient, gradient.float(), TreeMemory().nonfinite, step):
+                operands = program.allocate(gradient, gradient.float(), TreeMemory().nonfinite, step)
+                if is_rotated(bits):
+                    program.codec.measure(operands)
+                for stage in program.list_hop_stages(operands):
                     stage.compute()
 
 

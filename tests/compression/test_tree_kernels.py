@@ -14,6 +14,7 @@ from decentral.compression.block_levels import BLOCK
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
 from decentral.compression.trees.bucket import BucketRoutes
 from decentral.compression.trees.codec import NORM_PADDING, Codec, Operands, Piece, Slot, TorchCodec
+from decentral.compression.trees.header import view_count
 from decentral.compression.trees.norms import Matrix
 from decentral.topology.trees.routes import Routes
 from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
@@ -62,6 +63,7 @@ def draw_operands(routes: BucketRoutes, gradient: Tensor, step: int = 1) -> Oper
     messages = TREE_CODES[routes.bits].pack(torch.randn(routes.block_buffer * BLOCK, generator=generator))
     errors = torch.randn(len(gradient) * has_error_feedback(routes.bits), generator=generator) * 0.01
     norms = torch.full((routes.sizes[0] + NORM_PADDING,), 0xFF, dtype=torch.uint8)
+    view_count(norms).fill_(step - 1)
     return Operands(gradient, norms, messages, errors, torch.full((2,), -1, dtype=torch.int32), step)
 
 

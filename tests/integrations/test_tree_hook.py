@@ -59,7 +59,16 @@ def test_other_bits_are_refused(bits: object) -> None:
         decentral.TreeState(bits=bits)
 
 
-@for_each(state=[None, {}, {"step": 1}, {"step": 1, "errors": None}, {"step": "x", "errors": []}])
+@for_each(
+    state=[
+        None,
+        {},
+        {"step": 1},
+        {"step": 1, "errors": None},
+        {"step": "x", "errors": []},
+        {"step": 1, "errors": {"rank_0": 1}},
+    ]
+)
 def test_the_state_of_something_else_is_refused(state: object) -> None:
     with pytest.raises(ConfigError, match="state_dict"):
         decentral.TreeState().load_state_dict(state)
@@ -68,6 +77,15 @@ def test_the_state_of_something_else_is_refused(state: object) -> None:
 def test_the_hook_needs_a_tree_state() -> None:
     with pytest.raises(ConfigError, match="required: a TreeState"):
         decentral.tree_hook(None, None)
+
+
+def test_a_job_that_is_to_survive_is_refused_at_once() -> None:
+    decentral.init({"survive": True})
+    try:
+        with pytest.raises(ConfigError, match=r'^found a TreeState in a job with `survive`.*algorithm="streaming"\)$'):
+            decentral.TreeState()
+    finally:
+        decentral.shutdown()
 
 
 @pytest.mark.processes

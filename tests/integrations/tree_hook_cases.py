@@ -1,7 +1,14 @@
 """One rank of the job that runs the cases of `tree_hook`; the arguments are their names, by default all."""
 
-from tests.integrations import tree_hook_habits, tree_hook_settings, tree_hook_values
+from tests.integrations import (
+    tree_hook_gradients,
+    tree_hook_habits,
+    tree_hook_loads,
+    tree_hook_settings,
+    tree_hook_values,
+)
 from tests.integrations.tree_hook_ranks import list_cases, run_cases
 
 if __name__ == "__main__":
-    run_cases(list_cases(vars(tree_hook_settings) | vars(tree_hook_values) | vars(tree_hook_habits)))
+    modules = (tree_hook_settings, tree_hook_values, tree_hook_gradients, tree_hook_loads, tree_hook_habits)
+    run_cases(list_cases({name: value for module in modules for name, value in vars(module).items()}))

@@ -102,6 +102,17 @@ def check_join_with_a_rank_that_has_no_batch() -> None:
         compare_with_ddp(partial(script, find_unused_parameters=finds_unused))
 
 
+def check_join_divides_by_the_ranks_that_still_train() -> None:
+    def script(distribute: Distribute, **options: Any) -> None:
+        model = distribute(build_network(), **options)
+        with model.join(divide_by_initial_world_size=False):
+            train(model, (0, 4, 1, 2)[dist.get_rank()])
+        train(model, 1)
+
+    for finds_unused in select_rows((False, True)):
+        compare_with_ddp(partial(script, find_unused_parameters=finds_unused))
+
+
 class Branches(nn.Module):
     """Only rank 1 uses the second branch, and nobody the third."""
 
@@ -209,6 +220,22 @@ def check_buffers_and_collectives_of_the_script_during_the_backward_pass() -> No
 def check_a_compiled_model() -> None:
     def script(distribute: Distribute) -> None:
         train(torch.compile(distribute(build_network(), bucket_cap_mb=None), backend="eager"))
+
+    compare_with_ddp(script)
+
+
+def check_a_compiled_step_that_contains_the_backward_pass() -> None:
+    """On CPUs autograd runs the hook in the compiled function's thread, where dynamo traced it."""
+
+    def script(distribute: Distribute) -> None:
+        model = distribute(build_network(), bucket_cap_mb=None)
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        add_gradient = torch.compile(lambda inputs: model(inputs).square().mean().backward(), backend="eager")
+        for step in range(2):
+            optimizer.zero_grad()
+            for part in range(2):
+                add_gradient(*draw([(8, 16)], 2 * step + part))
+            optimizer.step()
 
     compare_with_ddp(script)
 

@@ -143,6 +143,13 @@ def flatten(tensors: Sequence[Tensor]) -> Tensor:
     return torch.cat([tensor.double().flatten() for tensor in real])
 
 
+def list_errors(state: Any) -> list[Tensor]:
+    """Return the errors that a state saves, in the order of the parameters."""
+    saved = state.state_dict()["errors"]
+    _, errors = saved[f"rank_{dist.get_rank()}"] if saved else (None, {})
+    return [errors[number] for number in sorted(errors)]
+
+
 def gather(tensors: Sequence[Tensor], group: Any = None) -> Tensor:
     """Return the elements of all ranks: (ranks, d)."""
     own = flatten(tensors)

@@ -220,6 +220,17 @@ def check_ranks_with_other_settings_all_get_one_error() -> None:
             assert "\n" not in str(caught.value), caught.value
 
 
+def check_the_capture_of_a_cuda_graph_is_refused() -> None:
+    """Its replays would draw the same signs in every step. `tests/accelerator` has a capture on GPUs."""
+    for steps_before in range(2):
+        average = build_average(draw([SHAPE]), TreeState())
+        for _ in range(steps_before):
+            average(draw([SHAPE]))
+        capturing = patch.multiple(torch.cuda, is_initialized=lambda: True, is_current_stream_capturing=lambda: True)
+        with capturing, pytest.raises((ConfigError, RuntimeError), match="capture of a CUDA graph"):
+            average(draw([SHAPE]))
+
+
 def count_threads_and_descriptors() -> tuple[int, int]:
     gc.collect()
     return threading.active_count(), len(os.listdir("/dev/fd"))

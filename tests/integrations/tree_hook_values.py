@@ -22,6 +22,7 @@ from tests.integrations.tree_hook_ranks import (
     draw,
     flatten,
     gather,
+    list_errors,
     measure_error,
     note,
     select_rows,
@@ -92,12 +93,12 @@ def check_errors_of_a_nonfinite_step_are_discarded() -> None:
             average = build_average(draw(SHAPES), state, **TINY_BUCKETS)
             for step in range(2):
                 average(draw(SHAPES, step))
-            assert flatten(state.state_dict()["errors"]).any()
+            assert flatten(list_errors(state)).any()
             given = [1e6 * tensor for tensor in draw(SHAPES)]
             if dist.get_rank() == 3:
                 given[parameter].view(-1)[0] = inf
             average(given)
-            saved = flatten(state.state_dict()["errors"])
+            saved = flatten(list_errors(state))
             given = draw(SHAPES, 3)
             assert_mean(average(given), given, LARGEST_ERRORS[2])
             assert not saved.any()
@@ -112,7 +113,7 @@ def check_a_nonfinite_sparse_gradient_discards_the_errors_of_dense_ones() -> Non
         model.zero_grad()
         model(factor if dist.get_rank() == 1 else 1.0).backward()
         assert flatten([layers.table.weight.grad]).isfinite().all() == (factor == 1)
-        assert flatten(state.state_dict()["errors"]).any() == (factor == 1), factor
+        assert flatten(list_errors(state)).any() == (factor == 1), factor
 
 
 def check_the_error_of_a_finite_spike_is_soon_forgotten() -> None:

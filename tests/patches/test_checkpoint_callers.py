@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import state_dict
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
 
@@ -10,6 +11,7 @@ from decentral.patches.checkpoint_callers import (
     has_state_dict_option,
     is_called_for_checkpoint,
     is_creating_optimizer_state,
+    list_keys_being_loaded,
 )
 
 OPTIONS = ("full_state_dict", "flatten_optimizer_state_dict")
@@ -52,3 +54,13 @@ def test_a_name_that_torch_has_changed_is_reported(model, optimizer, constant: s
     optimizer.register_state_dict_pre_hook(lambda _: has_state_dict_option(OPTIONS[0]))
     with pytest.warns(UserWarning, match=f"found no `{state_dict.__name__}.*renamed"):
         get_optimizer_state_dict(model, optimizer)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_an_object_learns_which_keys_are_being_loaded(model, tmp_path) -> None:
+    seen = []
+    model.register_state_dict_pre_hook(lambda *_: seen.append(list_keys_being_loaded()))
+    dcp.save({"model": model, "step": 1}, checkpoint_id=tmp_path)
+    dcp.load({"model": model}, checkpoint_id=tmp_path)
+    model.state_dict()
+    assert [keys and {*keys} for keys in seen] == [None, {"model.weight", "model.bias", "step"}, None]

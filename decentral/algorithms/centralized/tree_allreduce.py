@@ -19,7 +19,7 @@ References: Vargaftik et al. 2022 (arXiv:2108.08842) for Q; Zhao et al. 2024 (ar
 """
 
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Annotated, Any, ClassVar, Self
 
 import torch
@@ -29,6 +29,8 @@ from torch import Tensor
 from decentral.algorithms.ddp import DDP
 from decentral.compression.trees.block_codes import Bits, has_error_feedback
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.bucket_average import BucketAverage
+from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.norms import Matrix
 from decentral.config.options import Internal
@@ -98,14 +100,14 @@ class TreeAllReduce(PlainStep):
             return answer.loss
         state.gradients = []
         if peer.nodes > 1:
-            await self._average_(gradient, layout, state.memory, peer)
+            await self._average_(gradient, layout, state, peer)
         gradient.div_(self.every)
         if self.max_grad_norm is not None:  # in the arithmetic of `clip_grad_norm_`
             gradient.mul_((self.max_grad_norm / (torch.nn.utils.get_total_norm(parts) + 1e-6)).clamp(max=1.0))
         state.local.step(gradient, alike=True)
         return answer.loss
 
-    async def _average_(self, gradient: Tensor, layout: Layout, memory: TreeMemory, peer: Peer) -> None:
+    async def _average_(self, gradient: Tensor, layout: Layout, state: TreeAllReduceState, peer: Peer) -> None:
         """Replace `gradient: (d,)` by the mean of all nodes. The whole model is one bucket."""
         routes = self.get_routes(peer.nodes)
         matrices = tuple(Matrix.of_shape(block.shape) for block in layout)
@@ -114,17 +116,35 @@ class TreeAllReduce(PlainStep):
             bucket = BucketRoutes(matrices, routes.packing, peer.node, self.bits)
             self._programs[key] = BucketProgram(bucket, peer.nodes, gradient.device)
         program = self._programs[key]
+        memory = state.memory
         values = gradient.float()
         errors = values[:0]
         if has_error_feedback(self.bits):
             errors = memory.join_errors(range(len(layout)), [matrix.size for matrix in matrices], gradient.device)
-        memory.step += 1
-        stages = program.list_stages(values, errors, memory.nonfinite, memory.step)
-        await TreeHops(stages, routes.packing, program.routes.sizes)
+        count = memory.begin_step(gradient.device)
+        weights = [
+            Weights(number, 0, state.x.is_cpu, partial(state.x.narrow, 0, start, matrix.size))
+            for number, (start, matrix) in enumerate(zip(program.routes.starts, matrices, strict=False))
+        ]
+        masks = self._find_masks(peer.node, memory)
+        average = BucketAverage(program, values, errors, memory.nonfinite, count, masks, weights)
+        await TreeHops(average.list_stages(), routes.packing, program.routes.sizes)
+        if average.mask_bytes:
+            await TreeHops(average.list_mask_stages(), routes.packing, (average.mask_bytes,))
         gradient.copy_(values)
+
+    def _find_masks(self, node: int, memory: TreeMemory) -> Masks:
+        """Return what a node knows of masks. As a real rank does, it begins anew with each run."""
+        if node not in self._masks or self._masks[node][0] is not memory:
+            self._masks[node] = (memory, Masks())
+        return self._masks[node][1]
 
     @cached_property
     def _programs(self) -> dict[object, BucketProgram]:
+        return {}
+
+    @cached_property
+    def _masks(self) -> dict[int, tuple[TreeMemory, Masks]]:
         return {}
 
 

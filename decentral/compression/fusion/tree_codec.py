@@ -175,7 +175,8 @@ class _PieceLoop:
             self._fields = dict(zip(Piece._fields, words, strict=True))
             _, rows, columns, norms, first, blocks = words[:6]
             self._size = rows * columns
-            seed = tree_blocks.hash_words((self._step * STEP_STRIDE + self._size).to_lanes(INT32))
+            step = self._norms.load(INT32) + 1  # the norms begin with the count on which all nodes have agreed
+            seed = tree_blocks.hash_words(step * STEP_STRIDE + self._size.to_lanes(INT32))
             with first.loop_to(first + blocks, _TILE_BLOCKS) as self._tile_start:
                 self._tile_stop = (self._tile_start + _TILE_BLOCKS).minimum(first + blocks)
                 if is_rotated(self._bits):

@@ -134,7 +134,7 @@ def _encode_levels(
 ) -> None:
     piece, skipped, count = _find_blocks(table, low, high)
     at, inside = _locate_elements(piece, skipped, count)
-    scales, signs = _find_factors(piece, skipped, inside, norms, step)
+    scales, signs = _find_factors(piece, skipped, inside, norms)
     values = load_floats(gradient + at, inside)
     if HAS_FEEDBACK:
         was_finite = tl.load(nonfinite + ((step - 1) & 1)) != step - 1
@@ -166,7 +166,7 @@ def _decode_levels(
 ) -> None:
     piece, skipped, count = _find_blocks(table, low, high)
     at, inside = _locate_elements(piece, skipped, count)
-    scales, signs = _find_factors(piece, skipped, inside, norms, step)
+    scales, signs = _find_factors(piece, skipped, inside, norms)
     values = read_message(messages, tl.load(piece + MESSAGE) + skipped, count, BITS)
     if HAS_FEEDBACK:
         tl.store(nonfinite + (step & 1), step, mask=tl.max((values != values).to(tl.int32)) > 0)
@@ -217,13 +217,12 @@ def _locate_elements(piece: tl.tensor, skipped: tl.tensor, count: tl.tensor) -> 
 
 
 @kernel
-def _find_factors(
-    piece: tl.tensor, skipped: tl.tensor, inside: tl.tensor, norms: tl.tensor, step: tl.tensor
-) -> tl.tuple:
+def _find_factors(piece: tl.tensor, skipped: tl.tensor, inside: tl.tensor, norms: tl.tensor) -> tl.tuple:
     """Return the scales and the signs of a program's elements."""
     _, rows, columns, first_code = load_slot(piece)
     first_block = tl.load(piece + FIRST) + skipped
     scales = compute_scales(norms + first_code, rows, columns, first_block * BLOCK, inside)
+    step = tl.load(norms.to(tl.pointer_type(tl.int32))) + 1  # the count on which all nodes have agreed
     return scales, draw_signs(step, rows * columns, first_block)
 
 

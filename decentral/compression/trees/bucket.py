@@ -6,7 +6,7 @@ Buckets and slices only decide which blocks travel together, and change no bit o
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 
@@ -17,6 +17,7 @@ from decentral.compression.block_levels import BLOCK
 from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
 from decentral.compression.trees.codec import NORM_PADDING, Operands, Piece, Slot
 from decentral.compression.trees.dispatch import choose_codec
+from decentral.compression.trees.header import count_header_bytes
 from decentral.compression.trees.norms import Matrix
 from decentral.topology.trees.hops import Chunk, Hop, Stage, Transfer, divide_among_trees, plan_hops
 from decentral.topology.trees.packing import Packing
@@ -31,22 +32,27 @@ class BucketRoutes:
         matrices: the parameters, in the order in which their gradients follow each other in the bucket.
 
     Attributes:
-        sizes: the bytes of the bucket's norms, and of one message for the whole bucket.
+        starts: of each parameter in the bucket, and the bucket's length.
+        sizes: the bytes of the bucket's norms with their header, and of one message for the whole bucket.
         bytes_sent: by this node in one average.
     """
 
     def __init__(self, matrices: Sequence[Matrix], packing: Packing, node: int, bits: int) -> None:
+        self.matrices = matrices
+        self.packing = packing
+        self.node = node
         self.bits = bits
         self.block_bytes = TREE_CODES[bits].count_bytes(BLOCK)
-        starts = accumulate((matrix.size for matrix in matrices), initial=0)
-        norm_starts = [*accumulate((matrix.norm_bytes * is_rotated(bits) for matrix in matrices), initial=0)]
-        places = zip(starts, matrices, norm_starts, strict=False)
+        self.starts = [*accumulate((matrix.size for matrix in matrices), initial=0)]
+        norm_sizes = (count_header_bytes(len(matrices)), *(matrix.norm_bytes for matrix in matrices))
+        norm_starts = [*accumulate(size * is_rotated(bits) for size in norm_sizes)]
+        places = zip(self.starts, matrices, norm_starts, strict=False)
         self.slots = [Slot(start, *matrix, norms) for start, matrix, norms in places if matrix.size]
         # By parameter, the bounds of each tree's blocks. The size decides which trees get the odd blocks.
         sizes = [slot.rows * slot.columns for slot in self.slots]
         self._shares = [divide_among_trees(packing, -(-size // BLOCK), size * _GOLDEN_RATIO % 1) for size in sizes]
         self._bounds = [sum(bounds[tree] for bounds in self._shares) for tree in range(len(packing.weights) + 1)]
-        self.norm_hops, self.norm_buffer = plan_hops(packing, node, divide_among_trees(packing, norm_starts[-1]), 1)
+        self.norm_hops, self.norm_buffer = _plan_byte_hops(packing, node, norm_starts[-1])
         self.hops, self.block_buffer = plan_hops(packing, node, self._bounds, self.block_bytes)
         self.sizes = (norm_starts[-1], self._bounds[-1] * self.block_bytes)
         self.bytes_sent = _count_sent(self.norm_hops) + _count_sent(self.hops) * self.block_bytes
@@ -80,40 +86,79 @@ class BucketProgram:
         by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
         self._first_pieces = [*accumulate(map(len, by_hop), initial=0)]
         pieces = [piece for hop_pieces in by_hop for piece in hop_pieces]
-        self._codec = choose_codec(device)(routes.slots, pieces, routes.bits, terms, device)
+        self.codec = choose_codec(device)(routes.slots, pieces, routes.bits, terms, device)
+        self._union_plans: dict[int, tuple[list[Hop], int]] = {}  # by the bytes of the vector
 
-    def list_stages(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> list[Stage[Tensor]]:
-        """Allocate the messages of one average; return the stages that make `gradient` the mean. See `Operands`."""
+    def allocate(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> Operands:
+        """Return the operands of one average, with new memory for its norms and messages."""
         routes = self.routes
         norm_bytes = routes.sizes[0] if self._has_collective else routes.norm_buffer  # a collective needs no inbox
         norms = gradient.new_empty(norm_bytes + NORM_PADDING, dtype=torch.uint8)
         messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
-        operands = Operands(gradient, norms, messages, errors, nonfinite, step)
-        stages = self._list_norm_stages(operands) if is_rotated(routes.bits) else []
-        for hop, first, stop in zip(routes.hops, self._first_pieces, self._first_pieces[1:], strict=False):
-            sends = _view_spans(messages, hop.sends, routes.block_bytes)
-            receives = _view_spans(messages, hop.receives, routes.block_bytes)
-            stages.append(Stage(partial(self._codec.encode, operands, first, stop), sends, receives))
-        return [*stages, Stage(partial(self._codec.decode, operands))]
+        return Operands(gradient, norms, messages, errors, nonfinite, step)
 
-    def _list_norm_stages(self, operands: Operands) -> list[Stage[Tensor]]:
-        norms = operands.norms
-        measure = partial(self._codec.measure, operands)
+    def list_norm_stages(self, operands: Operands) -> list[Stage[Tensor]]:
+        """Return the stages that replace the node's header and norms by the maximum over all nodes."""
         if self._has_collective:
-            return [Stage(measure, maximum=norms[: self.routes.sizes[0]])]
-        stages = [Stage[Tensor](measure)]
-        for hop in self.routes.norm_hops:
-            take_maxima = partial(_take_maxima, norms, hop.sums)
-            stages.append(Stage(take_maxima, _view_spans(norms, hop.sends, 1), _view_spans(norms, hop.receives, 1)))
-        return stages
+            return [Stage(lambda: None, maximum=operands.norms[: self.routes.sizes[0]])]
+        return _list_byte_stages(operands.norms, self.routes.norm_hops, _take_maxima)
+
+    def list_hop_stages(self, operands: Operands) -> list[Stage[Tensor]]:
+        """Return the stages that make the gradient the mean, once the nodes have the same norms."""
+        routes = self.routes
+        stages = []
+        for hop, first, stop in zip(routes.hops, self._first_pieces, self._first_pieces[1:], strict=False):
+            sends = _view_spans(operands.messages, hop.sends, routes.block_bytes)
+            receives = _view_spans(operands.messages, hop.receives, routes.block_bytes)
+            stages.append(Stage(partial(self.codec.encode, operands, first, stop), sends, receives))
+        return [*stages, Stage(partial(self.codec.decode, operands))]
+
+    def list_union_stages(self, parts: Sequence[Tensor]) -> tuple[Sequence[Tensor], list[Stage[Tensor]]]:
+        """Return copies of some vectors of uint8, and the stages that set each bit of them that any node has set."""
+        sizes = [*map(len, parts)]
+        nbytes = sum(sizes)
+        if nbytes not in self._union_plans:
+            self._union_plans[nbytes] = _plan_byte_hops(self.routes.packing, self.routes.node, nbytes)
+        hops, buffer_bytes = self._union_plans[nbytes]
+        buffer = parts[0].new_empty(buffer_bytes)
+        union = torch.cat([*parts], out=buffer[:nbytes])
+        return union.split(sizes), _list_byte_stages(buffer, hops, _take_union)  # type: ignore[no-untyped-call]
 
 
-def _take_maxima(norms: Tensor, chunks: Sequence[Chunk]) -> None:
-    for _, start, stop, inbox, children in chunks:
-        if children:
-            own = norms[start:stop]
-            received = norms[inbox : inbox + children * (stop - start)].view(children, -1)
-            torch.maximum(own, received.amax(0), out=own)
+def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:
+    """Return the bytes that a node sends in the stages of `list_union_stages`, for vectors of so many bytes."""
+    return _count_sent(_plan_byte_hops(packing, node, nbytes)[0])
+
+
+def _plan_byte_hops(packing: Packing, node: int, nbytes: int) -> tuple[list[Hop], int]:
+    return plan_hops(packing, node, divide_among_trees(packing, nbytes), 1)
+
+
+def _list_byte_stages(
+    buffer: Tensor, hops: Sequence[Hop], combine_: Callable[[Tensor, Tensor], None]
+) -> list[Stage[Tensor]]:
+    """Return the stages of an all-reduce in which `combine_(own, received)` takes in the rows of a node's children."""
+
+    def combine_chunks(chunks: Sequence[Chunk]) -> None:
+        for _, start, stop, inbox, children in chunks:
+            if children:
+                combine_(buffer[start:stop], buffer[inbox : inbox + children * (stop - start)].view(children, -1))
+
+    return [
+        Stage(
+            partial(combine_chunks, hop.sums), _view_spans(buffer, hop.sends, 1), _view_spans(buffer, hop.receives, 1)
+        )
+        for hop in hops
+    ]
+
+
+def _take_maxima(own: Tensor, received: Tensor) -> None:
+    torch.maximum(own, received.amax(0), out=own)
+
+
+def _take_union(own: Tensor, received: Tensor) -> None:
+    for row in received:
+        own.bitwise_or_(row)
 
 
 def _view_spans(buffer: Tensor, transfers: Sequence[Transfer], unit_bytes: int) -> list[tuple[int, Tensor]]:

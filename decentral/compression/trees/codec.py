@@ -25,6 +25,7 @@ from torch.nn.functional import pad
 
 from decentral.compression.block_levels import BLOCK
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
+from decentral.compression.trees.header import view_count
 from decentral.compression.trees.memory import mark_if_nonfinite_
 from decentral.compression.trees.norms import LEAST_SCALE, Matrix, compute_scales, measure_norms
 from decentral.compression.trees.rotation import draw_signs, multiply_by_hadamard
@@ -66,12 +67,13 @@ class Operands(NamedTuple):
 
     Attributes:
         gradient: `(d,)`, the node's gradient, which `decode` replaces by the mean.
-        norms: uint8, with `NORM_PADDING` after the codes.
+        norms: uint8, with `NORM_PADDING` after the codes. It begins with the count of `header.py`, which seeds the
+            signs.
         messages: uint8, whole blocks.
         errors: `(d,)` float32; empty without error feedback.
         nonfinite: `(2,)` int32, the latest even and the latest odd step whose mean was not finite. The errors of such
             a step count as zeros in the next. They are on the device, so that the host need not wait for them.
-        step: counts the averages of the whole gradient, from 1.
+        step: counts this node's averages of the whole gradient, from 1.
     """
 
     gradient: Tensor
@@ -178,7 +180,8 @@ class TorchCodec(Codec):
         return compute_scales(codes, matrix, elements.start - piece.start, elements.stop - piece.start)
 
     def _draw_signs(self, operands: Operands, piece: Piece) -> Tensor:
-        return draw_signs(operands.step, piece.rows * piece.columns, piece.first, piece.blocks, self.device)
+        step = view_count(operands.norms).long() + 1
+        return draw_signs(step, piece.rows * piece.columns, piece.first, piece.blocks, self.device)
 
 
 def _locate_elements(piece: Piece) -> slice:

@@ -1,6 +1,7 @@
 """What a node of the tree all-reduce keeps from step to step."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 
@@ -14,6 +15,29 @@ def _create_flags() -> Tensor:
     return torch.full((2,), -1, dtype=torch.int32, device="cpu")
 
 
+def _create_lead() -> Tensor:
+    return torch.zeros(1, dtype=torch.int32, device="cpu")
+
+
+class StepCount:
+    """The number of a step, which the step's buckets share.
+
+    Attributes:
+        step: as this node has counted it.
+        earlier: `(1,)` int32, the number of earlier steps, as far as this node knows it from the others too.
+    """
+
+    def __init__(self, step: int, lead: Tensor) -> None:
+        self.step = step
+        self.earlier = lead + (step - 1)
+        self._leads = [lead]  # until one bucket has written it; lanes may ask at the same time
+
+    def adopt(self, earlier: Tensor) -> None:
+        """Let later steps count on from the number on which the nodes have agreed."""
+        with suppress(IndexError):
+            torch.sub(earlier, self.step - 1, out=self._leads.pop())
+
+
 @dataclass(slots=True)
 class TreeMemory:
     """The count that seeds the signs, and below 4 bits the error feedback.
@@ -22,11 +46,21 @@ class TreeMemory:
         step: averages of the whole gradient that have begun.
         errors: by the number of a parameter, flat and in float32.
         nonfinite: as in `Operands`.
+        lead: `(1,)` int32, by which the count that all nodes share is ahead of `step`. It is 0 unless they have loaded
+            different states, and it is on the device, so that the host need not wait for it.
     """
 
     step: int = 0
     errors: dict[int, Tensor] = field(default_factory=dict)
     nonfinite: Tensor = field(default_factory=_create_flags)
+    lead: Tensor = field(default_factory=_create_lead)
+
+    def begin_step(self, device: torch.device) -> StepCount:
+        """Count an average of the whole gradient, which is computed on a device."""
+        self.step += 1
+        self.nonfinite = self.nonfinite.to(device)
+        self.lead = self.lead.to(device)
+        return StepCount(self.step, self.lead)
 
     def join_errors(self, numbers: Sequence[int], sizes: Sequence[int], device: torch.device) -> Tensor:
         """Return the errors of some parameters as one vector on a device, of which `errors` has views from now on.
@@ -36,7 +70,6 @@ class TreeMemory:
         Raises:
             ConfigError: a loaded error has another size than its parameter.
         """
-        self.nonfinite = self.nonfinite.to(device)
         parts = [self.errors[number] for number in numbers if number in self.errors]
         if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
             return parts[0].as_strided((sum(sizes),), (1,), 0)  # an empty part may have any offset

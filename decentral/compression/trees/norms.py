@@ -16,6 +16,7 @@ maximum, which is exact in any order, and so all of them use the same scales.
 """
 
 from collections.abc import Sequence
+from functools import cache
 from itertools import accumulate
 from math import prod
 from operator import mul
@@ -58,9 +59,7 @@ class Matrix(NamedTuple):
     @classmethod
     def of_parameter(cls, parameter: Tensor) -> "Matrix":
         """Return the matrix of a gradient that has the strides of its parameter, as in a bucket of DDP."""
-        by_stride = sorted(zip(parameter.stride(), parameter.shape, strict=True), reverse=True)
-        shape = [length for _, length in by_stride]
-        return cls.of_shape([*shape, 2] if parameter.is_complex() else shape)
+        return _find_matrix(parameter.shape, parameter.stride(), parameter.is_complex())
 
     @property
     def size(self) -> int:
@@ -70,6 +69,20 @@ class Matrix(NamedTuple):
     def norm_bytes(self) -> int:
         """The length of the matrix's codes: those of the rows' norms, of the columns' weights, and of their peaks."""
         return self.rows + 2 * self.columns if self.size else 0
+
+
+@cache
+def _find_matrix(shape: tuple[int, ...], strides: tuple[int, ...], is_complex: bool) -> Matrix:
+    lengths = [length for _, length in sorted(zip(strides, shape, strict=True), reverse=True)]
+    return Matrix.of_shape([*lengths, 2] if is_complex else lengths)
+
+
+def flatten_as_in_bucket(tensor: Tensor, parameter: Tensor) -> Tensor:
+    """Return the real elements of a tensor with a parameter's shape, in the order of `Matrix.of_parameter`."""
+    tensor = tensor.detach()
+    if not parameter.is_contiguous():
+        tensor = tensor.permute(sorted(range(tensor.dim()), key=parameter.stride, reverse=True))
+    return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).reshape(-1)
 
 
 def measure_norms(gradient: Tensor) -> Tensor:

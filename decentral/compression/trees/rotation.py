@@ -4,8 +4,6 @@ The signs are a hash of the step, the size of the parameter, and the element's o
 nodes and devices, new in each step, and independent of how parameters are grouped into buckets.
 """
 
-from typing import TypeVar
-
 import torch
 from torch import Tensor
 
@@ -18,14 +16,13 @@ STEP_STRIDE = 0x9E3779B1
 """Keeps the seeds of steps apart from those of sizes."""
 _WORD = 0xFFFFFFFF
 
-Integers = TypeVar("Integers", int, Tensor)
 
-
-def draw_signs(step: int, size: int, first_block: int, blocks: int, device: torch.device) -> Tensor:
+def draw_signs(step: int | Tensor, size: int, first_block: int, blocks: int, device: torch.device) -> Tensor:
     """Return the signs of some blocks of a parameter with `size` elements, as `(blocks * 64,)` float32."""
     words_per_block = BLOCK // SIGNS_PER_WORD
-    first_word = _hash(step * STEP_STRIDE + size) + first_block * words_per_block
-    words = _hash(torch.arange(first_word, first_word + blocks * words_per_block, device=device))
+    seed = _hash(torch.as_tensor(step * STEP_STRIDE + size, device=device))
+    offsets = torch.arange(first_block * words_per_block, (first_block + blocks) * words_per_block, device=device)
+    words = _hash(seed + offsets)
     bits = (words[:, None] >> torch.arange(SIGNS_PER_WORD, device=device)) & 1
     return (1 - 2 * bits).view(-1).float()
 
@@ -38,7 +35,7 @@ def multiply_by_hadamard(values: Tensor) -> Tensor:
     return values.view(-1)
 
 
-def _hash(words: Integers) -> Integers:
+def _hash(words: Tensor) -> Tensor:
     words = words & _WORD
     for shift, factor in MIXING:
         words = ((words ^ (words >> shift)) * factor) & _WORD

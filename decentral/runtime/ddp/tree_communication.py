@@ -11,9 +11,11 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduceState, count_bytes_sent
 from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.bucket import count_union_bytes
 from decentral.compression.trees.memory import TreeMemory
 from decentral.config.options import method_section
 from decentral.interface.peer import Layout
+from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.launch.world import World
@@ -83,7 +85,13 @@ class TreeCommunication(DDPCommunication):
 
     def count_bytes(self, rounds: int) -> int:
         """Return the bytes that this node sends to other nodes in so many rounds."""
-        return rounds // self.every * self._average_bytes
+        return rounds // self.every * (self._average_bytes + self._count_mask_bytes())
+
+    def _count_mask_bytes(self) -> int:
+        """Return what one average sends for the masks that have been found so far."""
+        place = self.trees.place
+        nbytes = sum(self.trees.masks.sizes.values()) * place.ranks_per_node
+        return nbytes and count_union_bytes(place.packing, place.node, nbytes)
 
     @cached_property
     def _average_bytes(self) -> int:
@@ -96,5 +104,6 @@ class TreeCommunication(DDPCommunication):
             self._lanes.close()
 
 
+@exclude_from_compilation
 def _average_along_trees(communication: TreeCommunication, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     return communication.trees.average_bucket(bucket, communication.memory)

@@ -4,8 +4,10 @@ average.py        takes a bucket, and hands its stages to a lane; begin here
 lanes.py          runs stages in threads, over links between neighbors
 group_lanes.py    runs them over a process group of torch: gloo in those threads, NCCL on the GPU's streams
 hosts.py          the stages before and after the trees, if a node has several ranks
+accumulation.py   keeps the last mean of a script that accumulates gradients without `no_sync`
 sparse.py         the exact sum of a sparse gradient
 agreement.py      how the ranks of a bare hook compare their settings, and probe their links
+hook_memory.py    what a bare hook saves and loads
 connect.py        builds the average of the method `tree-allreduce`, over the job's own transports
 
 `compression/trees/` has the stages and their arithmetic, and `topology/trees/` packs the trees.

@@ -11,12 +11,19 @@ from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 
-from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.bucket_average import Accumulated, BucketAverage
 from decentral.compression.trees.dispatch import prepare_codec
-from decentral.compression.trees.memory import TreeMemory, mark_if_nonfinite_
-from decentral.compression.trees.norms import Matrix
-from decentral.runtime.trees.hosts import cut_shard, surround_with_node
+from decentral.compression.trees.masks import Masks, Weights
+from decentral.compression.trees.memory import StepCount, TreeMemory, mark_if_nonfinite_
+from decentral.compression.trees.norms import Matrix, flatten_as_in_bucket
+from decentral.errors import ConfigError
+from decentral.patches.ddp_internals import count_gradient_hooks
+from decentral.runtime.shards import get_shard
+from decentral.runtime.transport.gpu.devices import is_capturing_graph
+from decentral.runtime.trees.accumulation import Accumulation
+from decentral.runtime.trees.hosts import cut_rows, cut_shard, surround_with_node
 from decentral.runtime.trees.lanes import Lanes, RunStages
 from decentral.runtime.trees.sparse import average_sparse_
 from decentral.topology.trees.hops import Stage
@@ -71,12 +78,25 @@ class TreeRank:
         return None if parent < 0 else self.find_counterpart(parent), [*others, *children]
 
 
+def refuse_graph_capture() -> None:
+    """Raise ConfigError while a CUDA graph is captured. Its replays would run no Python, and so count no step."""
+    if is_capturing_graph():
+        raise ConfigError(
+            "found the tree all-reduce in the capture of a CUDA graph, whose replays would repeat one step's rounding; "
+            "capture only the module, by torch.cuda.make_graphed_callables before it is wrapped"
+        )
+
+
 class TreeAverage:
     """Averages buckets of gradients over all ranks, which give it the same buckets in the same order.
 
     Args:
         lanes: reach the neighbors of `place`.
         parameters: get the first numbers, by which errors are kept. Others are numbered as they first appear.
+
+    Attributes:
+        accumulation: keeps the means to which a script adds further gradients.
+        masks: the parameters whose zeros are kept.
     """
 
     def __init__(self, place: TreeRank, bits: int, lanes: Lanes, parameters: Iterable[Tensor] = ()) -> None:
@@ -87,10 +107,21 @@ class TreeAverage:
         self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
         self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
         self._last_index = inf
+        self._count: StepCount | None = None  # of the latest step
+        self.accumulation = Accumulation()
+        self.masks = Masks()
         if self._terms > 1:
             dtypes = {parameter.dtype for parameter in self._numbers}
             for dtype in {torch.float32} if len(place.node_ranks) > 1 else dtypes:  # a node's ranks sum in float32
                 prepare_codec(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
+
+    def number_parameters(self, parameters: Iterable[Tensor]) -> list[int]:
+        """Return the numbers by which the errors of some parameters are kept; new parameters get the next ones."""
+        return [self._numbers.setdefault(parameter, len(self._numbers)) for parameter in parameters]
+
+    def begins_step(self, index: int) -> bool:
+        """Return whether the bucket of an index would begin a step: it does unless that is above the one before."""
+        return index <= self._last_index
 
     def average_bucket(self, bucket: GradBucket, memory: TreeMemory) -> Future[Tensor]:
         """Begin to average a bucket of DDP; return the future that a communication hook returns."""
@@ -115,40 +146,88 @@ class TreeAverage:
         """Begin to replace `gradient: (d,)` by the mean of all ranks; return a future of it.
 
         Args:
-            index: of the bucket in its step. A step begins with a bucket whose index is not above the one before.
+            index: of the bucket in its step. See `begins_step`.
             parameters, matrices: whose gradients follow each other in the bucket, and the shapes of these.
             memory: this rank's; it is changed in the caller's thread, and its tensors until the future is done.
         """
-        if index <= self._last_index:
-            memory.step += 1
-        self._last_index = index
+        refuse_graph_capture()
         device = self.lanes.device
+        if self._count is None or self.begins_step(index):
+            self._count = memory.begin_step(device)
+        self._last_index = index
         if self._terms == 1:
             return self.lanes.submit(lambda _: None, gradient)
-        memory.nonfinite = memory.nonfinite.to(device)
         check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
         if gradient.is_sparse:
             return self.lanes.submit(partial(self._run_sparse, gradient, check_mean), gradient)
+        prepare = self._prepare_shard(parameters, matrices, memory, self._count)
         node_ranks = self.place.node_ranks
-        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
-        errors = torch.empty(0, dtype=torch.float32, device=device)
-        if has_error_feedback(self._bits):
-            numbers = [self._numbers.setdefault(parameter, len(self._numbers)) for parameter in parameters]
-            errors = memory.join_errors(numbers, [matrix.size for matrix in shard], device)
-        list_stages = partial(self._list_tree_stages, self._find_program(shard), errors, memory.nonfinite, memory.step)
         on_device = gradient.to(device)  # in this thread, whose stream has written the gradient
 
         def run_bucket(run: RunStages) -> None:
             values = on_device.float() if device.type == "cpu" else on_device
+            before: list[Stage[Tensor]] = []
+            after: list[Stage[Tensor]] = []
+            own = values
             if len(node_ranks) > 1:
-                run(surround_with_node(values, matrices, self.place.rank, node_ranks, list_stages))
+                before, own, after = surround_with_node(values, matrices, self.place.rank, node_ranks)
+            average = prepare(own)
+            run([*before, *self._address_stages(average.list_stages())])
+            run([*self._address_stages(average.list_mask_stages()), *after])
+            if len(node_ranks) > 1:
                 check_mean(values)
-            else:
-                run(list_stages(values))
             if values is not gradient:
                 gradient.copy_(values)
 
         return self.lanes.submit(run_bucket, gradient)
+
+    def _prepare_shard(
+        self, parameters: Sequence[Tensor], matrices: tuple[Matrix, ...], memory: TreeMemory, count: StepCount
+    ) -> Callable[[Tensor], BucketAverage]:
+        """Return a function by which a lane begins the average of this rank's shard of a bucket."""
+        node_ranks = self.place.node_ranks
+        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
+        program = self._find_program(shard)
+        numbers = self.number_parameters(parameters)
+        errors = torch.empty(0, dtype=torch.float32, device=self.lanes.device)
+        if has_error_feedback(self._bits):
+            errors = memory.join_errors(numbers, [matrix.size for matrix in shard], self.lanes.device)
+        nonfinite = memory.nonfinite
+        weights: list[Weights] = []
+        means: list[Tensor | None] = []
+        if is_rotated(self._bits):
+            means = self.accumulation.pop_means(parameters)
+            for number, parameter, matrix in zip(numbers, parameters, matrices, strict=True):
+                read = partial(self._cut_own, parameter, parameter, matrix)
+                weights.append(Weights(number, count_gradient_hooks(parameter), parameter.is_cpu, read))
+
+        def prepare(own: Tensor) -> BucketAverage:
+            accumulated = None
+            if any(mean is not None for mean in means):
+                accumulated = Accumulated(self._join_means(means, parameters, matrices, own), len(node_ranks))
+            return BucketAverage(program, own, errors, nonfinite, count, self.masks, weights, accumulated)
+
+        return prepare
+
+    def _join_means(
+        self, means: Sequence[Tensor | None], parameters: Sequence[Tensor], matrices: Sequence[Matrix], like: Tensor
+    ) -> Tensor:
+        """Return this rank's shard of the means as one vector, with zeros for the parameters that have none."""
+        parts = []
+        for mean, parameter, matrix in zip(means, parameters, matrices, strict=True):
+            whole = torch.zeros_like(get_shard(parameter)) if mean is None else mean
+            if whole.is_cuda and like.is_cuda:
+                whole.record_stream(torch.cuda.current_stream(whole.device))  # it is freed before the lane has read it
+            parts.append(self._cut_own(whole, parameter, matrix).to(like))
+        return torch.cat(parts)
+
+    def _cut_own(self, tensor: Tensor, parameter: Tensor, matrix: Matrix) -> Tensor:
+        """Return the elements of this rank's shard, of a tensor that has a parameter's shape."""
+        values = flatten_as_in_bucket(get_shard(tensor), get_shard(parameter))
+        node_ranks = self.place.node_ranks
+        if len(node_ranks) == 1:
+            return values
+        return cut_rows(values, matrix, node_ranks.index(self.place.rank), len(node_ranks))
 
     def _run_sparse(self, gradient: Tensor, check_mean: Callable[[Tensor], None], run: RunStages) -> None:
         average_sparse_(gradient, *self.place.find_relatives(), self._terms, self.lanes.device, run)
@@ -171,11 +250,8 @@ class TreeAverage:
             )
         return self._programs[matrices]
 
-    def _list_tree_stages(
-        self, program: BucketProgram, errors: Tensor, nonfinite: Tensor, step: int, values: Tensor
-    ) -> list[Stage[Tensor]]:
-        """Return a program's stages, with ranks in place of nodes."""
-        stages = program.list_stages(values, errors, nonfinite, step)
+    def _address_stages(self, stages: list[Stage[Tensor]]) -> list[Stage[Tensor]]:
+        """Return stages with ranks in place of nodes."""
         if self.place.ranks_per_node == 1:
             return stages
         return [

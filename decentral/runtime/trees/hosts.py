@@ -5,7 +5,7 @@ unchanged, and add them up. Each then averages its sum along the trees with its 
 index in the other nodes, and sends the mean to the ranks of its node.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
 
 import torch
@@ -20,17 +20,18 @@ def cut_shard(matrices: Sequence[Matrix], index: int, ranks: int) -> tuple[Matri
     return tuple(Matrix(rows * (index + 1) // ranks - rows * index // ranks, columns) for rows, columns in matrices)
 
 
-def surround_with_node(
-    gradient: Tensor,
-    matrices: Sequence[Matrix],
-    rank: int,
-    node_ranks: range,
-    list_tree_stages: Callable[[Tensor], list[Stage[Tensor]]],
-) -> list[Stage[Tensor]]:
-    """Return all stages of a bucket `gradient: (d,)` for one of the ranks of a node.
+def cut_rows(values: Tensor, matrix: Matrix, index: int, ranks: int) -> Tensor:
+    """Return the elements of a parameter's `values: (size,)` that are in the shard of an index."""
+    rows, columns = matrix
+    return values[rows * index // ranks * columns : rows * (index + 1) // ranks * columns]
 
-    Args:
-        list_tree_stages: returns the stages that replace the node's sum of this rank's shard by the mean of all ranks.
+
+def surround_with_node(
+    gradient: Tensor, matrices: Sequence[Matrix], rank: int, node_ranks: range
+) -> tuple[list[Stage[Tensor]], Tensor, list[Stage[Tensor]]]:
+    """Return the stages of a bucket `gradient: (d,)` before and after the trees, for one of the ranks of a node.
+
+    Between them is the vector that gets the node's sum of this rank's shard, which the trees must replace by the mean.
     """
     shards = [cut_shard(matrices, index, len(node_ranks)) for index in range(len(node_ranks))]
     sizes = [[matrix.size for matrix in shard] for shard in shards]
@@ -51,10 +52,9 @@ def surround_with_node(
     def restore_order() -> None:
         torch._foreach_copy_(by_shard, ordered.split([size for of_shard in sizes for size in of_shard]))  # type: ignore[no-untyped-call]
 
-    return [
+    before = [
         Stage(lambda: torch.cat(by_shard, out=ordered), others, [*zip(senders, terms, strict=False)]),
         Stage(add_terms),
-        *list_tree_stages(total),
-        Stage(lambda: own.copy_(total), [(other, own) for other in senders], others),
-        Stage(restore_order),
     ]
+    after = [Stage(lambda: own.copy_(total), [(other, own) for other in senders], others), Stage(restore_order)]
+    return before, total, after

@@ -36,6 +36,15 @@ def build_dropping_model() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 70), nn.Dropout(0.2), nn.ReLU(), nn.Linear(70, 10))
 
 
+class TriangularLayer(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(64, 10)
+        self.weight.data.triu_()
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return nn.functional.linear(inputs.flatten(1), self.weight.triu(), self.bias)
+
+
 def simulate(out: Path, **settings: Any) -> RunResult:
     return decentral.simulate(EXPERIMENT | settings, out=out)
 
@@ -109,6 +118,17 @@ def test_real_ranks_have_the_simulators_bits_also_after_a_resume(
     assert torch.equal(
         read_weights(again), read_weights(decentral.simulate(experiment, rounds=10, out=tmp_path / "10"))
     )
+
+
+@pytest.mark.parametrize("is_real", [False, pytest.param(True, marks=[pytest.mark.processes, pytest.mark.long])])
+def test_masked_weights_stay_zero(is_real: bool, tmp_path: Path) -> None:
+    experiment = EXPERIMENT | {"model": f"{__name__}:TriangularLayer", "optimizer": {"name": "adamw", "lr": 0.01}}
+    simulated = decentral.simulate(experiment, out=tmp_path / "simulated")
+    assert not simulated.model(1).weight.tril(-1).any()
+    if is_real:
+        real = decentral.train(experiment, out=tmp_path / "real")
+        assert torch.equal(read_weights(real), read_weights(simulated))
+        assert real.evaluations[-1].bytes_sent == simulated.evaluations[-1].bytes_sent
 
 
 def test_explain_predicts_the_bytes(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from torch.futures import Future
 
 from decentral.compression.trees.norms import Matrix
 from decentral.patches.backward_pass import call_after_backward
+from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.ddp.tree_communication import TreeCommunication
 from decentral.runtime.shards import get_shard, wrap_shard
@@ -53,6 +54,7 @@ class ShardGradients:
         self.has_edited_average = False
         self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in parameters]  # type: ignore[no-untyped-call]
 
+    @exclude_from_compilation
     def _on_gradient(self, parameter: Tensor) -> None:
         self._is_averaged = False
         if not self._may_average():
@@ -82,6 +84,7 @@ class ShardGradients:
         index = len(self._under_way)
         self._under_way.append(communication.trees.average(joined, index, bucket, matrices, communication.memory))
 
+    @exclude_from_compilation
     def _average(self) -> None:
         """Send the remaining buckets, and wait for all."""
         for bucket in self._buckets[len(self._under_way) :]:
@@ -102,8 +105,9 @@ class ShardGradients:
     def _read_gradient_version(self) -> int:
         return sum(parameter.grad._version for parameter in self._parameters if parameter.grad is not None)
 
-    def see_forward(self, *, may_be_last: bool) -> None:
-        """Do nothing, since the hooks need no preparation."""
+    def see_forward(self, *, may_be_last: bool) -> None:  # noqa: ARG002
+        """Keep the averaged gradients, to which FSDP would add those of the next backward pass unseen."""
+        self._communication.trees.accumulation.keep_means(self._parameters)
 
     def stop_watching(self) -> None:
         """Do nothing, since no use of a gradient causes its average."""

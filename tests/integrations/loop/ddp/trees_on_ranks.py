@@ -104,6 +104,38 @@ def compare_shards_with_ddp() -> None:
         decentral.unwrap(model)
 
 
+def keep_pruned_weights_and_one_model(model: Any) -> None:
+    """Only the first node loads an earlier state, whose step would seed other signs."""
+    kept = (torch.arange(71 * 20) % 3 == 0).view(71, 20)
+    weight = model[0].weight
+    weight.data *= kept
+    weight.register_hook(kept.mul)
+    model, optimizer = wrap(model, "complete")
+    train(model, optimizer, range(2))
+    if decentral.rank() == 0:
+        get_session().find_wrapped(model).replica.node.state.memory.step = 0
+    train(model, optimizer, range(2))
+    flatten(model)
+    assert torch.equal(weight.detach() != 0, kept)
+    decentral.unwrap(model)
+
+
+def accumulate_without_no_sync(model: nn.Module) -> None:
+    """FSDP's shards, and the first step of any model, are averaged after each backward pass."""
+    batches = torch.randn(12, 8, 20, generator=torch.Generator().manual_seed(dist.get_rank()))
+    start = flatten(build())
+    exact = DistributedDataParallel(build())
+    changes = []
+    for replica, optimizer in ((exact, build_optimizer(exact)), wrap(model, "complete")):
+        for inputs in batches:
+            (replica(inputs) - 1).square().mean().backward()
+        optimizer.step()
+        changes.append(flatten(replica) - start)
+    error = (changes[1] - changes[0]).norm() / changes[0].norm()
+    assert error < 0.1, error
+    decentral.unwrap(model)
+
+
 def finish_after_unequal_steps(model: nn.Module) -> None:
     model, optimizer = wrap(model, "complete")
     train(model, optimizer, range(2 + decentral.rank()))
@@ -128,11 +160,14 @@ if __name__ == "__main__":
         decentral.init(ranks_per_node=2)
         compare_with_the_bare_hook(nx.path_graph(2), sys.argv[2])
         compare_shards_with_ddp()
+        accumulate_without_no_sync(fully_shard(build(), mesh=decentral.node_mesh()))
         finish_after_unequal_steps(fully_shard(build(), mesh=decentral.node_mesh()))
     else:
         decentral.init(sys.argv[1])
         compare_with_the_bare_hook(nx.Graph([(2, 0), (0, 3), (3, 1), (2, 3)]), sys.argv[2])
+        accumulate_without_no_sync(build())
         finish_after_unequal_steps(build())
         drop_models_without_unwrapping()
+    keep_pruned_weights_and_one_model(build())
     print("all equal")  # noqa: T201
     decentral.shutdown()
