@@ -88,7 +88,7 @@ def explain_error(error: Exception) -> DecentralError | None:
         return find_memory_error(error) if isinstance(error, MemoryError | RuntimeError) else None
     if error.errno == errno.ENOENT and error.filename and not (folder := Path(error.filename).parent).exists():
         return MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
-    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES):
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES):
         return MissingEnvironmentError(f"cannot write {error.filename or 'the output'}: {error.strerror}")
     return None
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, File, Overrides, Picture
+from decentral.cli.options import AsJson, File, Force, Overrides, Picture
 from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output, write_file
 from decentral.experiment.report.console import print_table, stdout
 
@@ -30,6 +30,7 @@ def show(
         ),
     ] = None,
     picture: Picture = None,
+    force: Force = False,
     json: AsJson = False,
 ) -> None:
     """Show each node's number of samples per class, and how far the data is from IID."""
@@ -39,7 +40,7 @@ def show(
     from decentral.experiment.training.task import build_task
     from decentral.topology import gallery
 
-    check_output(picture, PICTURE_SUFFIXES)
+    check_output(picture, PICTURE_SUFFIXES, force)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():

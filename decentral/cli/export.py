@@ -7,7 +7,9 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
-from decentral.cli.options import AsJson, From
+from decentral.cli.options import AsJson, Force, From
+from decentral.config.output_files import refuse_existing
+from decentral.errors import ConfigError
 from decentral.experiment.report.console import stdout
 
 HELP = """Export a model from a finished run, or from a run's latest checkpoint, as a safetensors file.
@@ -44,6 +46,7 @@ def export(
             "-o", "--output", metavar="FILE", help="File or folder to write.", show_default="model.safetensors"
         ),
     ] = None,
+    force: Force = False,
     from_: From = None,
     json: AsJson = False,
     weight_matching: Annotated[
@@ -55,16 +58,24 @@ def export(
     ] = False,
 ) -> None:
     with import_without_collection():
-        from decentral.experiment.exporting.export import write_model
+        from decentral.experiment.exporting.export import warn_if_not_private, write_model
         from decentral.experiment.exporting.matched_export import load_model
         from decentral.experiment.exporting.pretrained_export import read_pretrained_run, write_folder
         from decentral.experiment.results.recorded_encoding import describe_encoding
 
-    tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
-    encoding = describe_encoding(run)
     pretrained = read_pretrained_run(run)
     output = output or Path("model.safetensors" if pretrained is None else "model")
-    if pretrained is None or output.suffix == ".safetensors":
+    is_file = pretrained is None or output.suffix == ".safetensors"
+    if is_file and output.is_dir():
+        raise ConfigError(f"{output} is a folder; name a file in it, such as -o {output / 'model.safetensors'}")
+    if is_file and not output.parent.is_dir():
+        raise ConfigError(f"no folder {output.parent} for {output.name}; create it first")
+    if not output.is_dir() or any(output.iterdir()):
+        refuse_existing(output, force)
+    tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
+    encoding = describe_encoding(run)
+    warn_if_not_private(run)
+    if pretrained is None or is_file:
         write_model(output, tensors, {**metadata, **encoding})
     else:
         write_folder(pretrained, tensors, output)

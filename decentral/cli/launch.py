@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.options import AsJson, File, Overrides, Simulated, Tune, Vary, add_override, add_swept_keys
+from decentral.cli.options import AsJson, File, Force, Overrides, Simulated, Tune, Vary, add_override, add_swept_keys
 from decentral.errors import ConfigError, Notice
 
 With = Annotated[
@@ -79,7 +79,6 @@ Command = Annotated[
     ),
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the files and write nothing.")]
-Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
 
 
 def launch(
@@ -127,7 +126,6 @@ def launch(
         count_ranks,
         list_experiments,
         warn_of_dropped_runs,
-        warn_without_checkpoints,
     )
     from decentral.experiment.sweep.cells import list_swept_keys
     from decentral.runtime.launch.scripts.job_script import (
@@ -213,8 +211,6 @@ def launch(
     )
     rendered = render(launcher, job, target.name)
     warn_of_dropped_runs(experiment, command)
-    if command == "train":
-        warn_without_checkpoints(experiment)
     if not dry_run:
         write_files(rendered, target.parent, force)
         if rendered.secret_file:

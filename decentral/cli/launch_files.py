@@ -8,6 +8,7 @@ from shlex import quote
 from decentral.cli.console import print_json
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import stdout
 from decentral.runtime.atomic_write import write_atomically
@@ -32,9 +33,8 @@ def choose_run_folder(experiment: Experiment, out: Path | None, folder: Path | N
 
 def write_files(rendered: RenderedJob, folder: Path, force: bool) -> None:
     """Write the job's files into a folder; raise ConfigError if one exists, unless `force` is set."""
-    existing = [folder / name for name in rendered.files if (folder / name).exists()]
-    if existing and not force:
-        raise ConfigError(f"{existing[0]} exists; overwrite it with --force, or choose another file with -o")
+    for name in rendered.files:
+        refuse_existing(folder / name, force)
     if not folder.is_dir():
         raise ConfigError(f"{folder} is not a folder; create it first")
     for name, text in rendered.files.items():

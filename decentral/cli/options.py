@@ -150,9 +150,10 @@ From = Annotated[
     typer.Option(
         "--from",
         metavar="round-N",
-        help="Checkpoint of RUN to use instead of the latest; resuming deletes later checkpoints.",
+        help="Checkpoint of RUN to use instead of the latest; resuming moves later ones to RUN.attempt-N.",
     ),
 ]
+Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
 Picture = Annotated[
     Path | None, typer.Option("-o", "--output", metavar="FILE", help="Image file to write: .svg, .png or .pdf.")
 ]

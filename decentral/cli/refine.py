@@ -5,6 +5,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 from decentral.experiment.report.progress import show_progress
@@ -30,8 +31,7 @@ def write_refined_schedule(
     path = (out or Path(f"{experiment.name}-schedule.txt")).absolute()
     smoothing = SMOOTHING if smoothing is None else smoothing
     check_refinement(norm or "l2", smoothing)
-    if os.path.lexists(path):
-        raise ConfigError(f"{path} exists, and a run may need it to resume; give a new file with --out")
+    refuse_existing(path, force=False, remedy="a run may need it to resume, so give a new file with --out")
     if not os.path.isdir(path.parent):
         raise ConfigError(f"--out: found no folder {path.parent}; create it, or give another file")
     with configure_torch(experiment), show_progress(experiment.rounds) as progress:

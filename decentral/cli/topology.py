@@ -8,7 +8,7 @@ import typer
 
 from decentral.cli import topology_gallery
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, GraphName, GraphOptions, Picture
+from decentral.cli.options import AsJson, Force, GraphName, GraphOptions, Picture
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -41,6 +41,7 @@ def show(
     nodes: topology_gallery.Nodes = None,
     options: GraphOptions = None,
     output: Picture = None,
+    force: Force = False,
     matrix: topology_gallery.Matrix = False,
     json: AsJson = False,
 ) -> None:
@@ -49,7 +50,7 @@ def show(
     from decentral.topology.analysis.summary import analyze_topology
     from decentral.topology.drawing.terminal import draw
 
-    file = topology_gallery.check_output(output, topology_gallery.PICTURE_SUFFIXES, matrix)
+    file = topology_gallery.check_output(output, topology_gallery.PICTURE_SUFFIXES, force, matrix)
     section, topology = load_topology(name, nodes, options or ())
     analysis = analyze_topology(topology)
     written = {} if file is None else topology_gallery.write_picture(topology, file, matrix)

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, Force
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import stdout
 
@@ -26,11 +27,12 @@ Nodes = Annotated[
 Matrix = Annotated[bool, typer.Option("--matrix", help="With -o: draw the mixing matrix, not the graph.")]
 
 
-def check_output(output: Path | None, suffixes: tuple[str, ...], matrix: bool = False) -> Path | None:
+def check_output(output: Path | None, suffixes: tuple[str, ...], force: bool, matrix: bool = False) -> Path | None:
     """Check the output file before anything is computed for it, and return it.
 
     Raises:
-        ConfigError: the suffix is not in `suffixes`, the path is a folder or in none, or `matrix` is set without file.
+        ConfigError: the suffix is not in `suffixes`, the path is a folder or in none, the file exists without
+            `force`, or `matrix` is set without file.
     """
     if output is None:
         if matrix:
@@ -43,6 +45,7 @@ def check_output(output: Path | None, suffixes: tuple[str, ...], matrix: bool = 
         raise ConfigError(f"{output} has the suffix {output.suffix!r}; required: {required}")
     if not output.parent.is_dir():
         raise ConfigError(f"no folder {output.parent} for {output.name}; create it first")
+    refuse_existing(output, force)
     return output
 
 
@@ -79,10 +82,11 @@ def gallery(
     nodes: Annotated[
         int, typer.Option("--nodes", min=1, max=1000, metavar="N", help="Number of nodes per graph.")
     ] = 16,
+    force: Force = False,
     json: AsJson = False,
 ) -> None:
     """Write an HTML page that draws every graph of the gallery."""
-    check_output(output, (".html",))
+    check_output(output, (".html",), force)
 
     from decentral.topology.drawing.gallery_page import build_cards, render_page
 

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, Emulate, File, Overrides, add_emulation
+from decentral.cli.options import AsJson, Emulate, File, Force, Overrides, add_emulation
+from decentral.config.output_files import refuse_existing
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ def plan(
     output: Annotated[
         Path | None, typer.Option("-o", "--output", metavar="FILE", help="Plan file to write: .yaml.")
     ] = None,
+    force: Force = False,
     json: AsJson = False,
 ) -> None:
     """Show the streams that `topology: auto` plans for an experiment; under a launcher, the ranks probe their links."""
@@ -31,6 +33,8 @@ def plan(
 
     if output is not None and (output.suffix not in SUFFIXES or (output.exists() and output.samefile(_or_here(file)))):
         raise ConfigError(f"found -o {output}; required: a .yaml file other than the experiment's")
+    if output is not None:
+        refuse_existing(output, force)
     loaded = load_experiment(file, add_emulation(set_ or [], emulate))
     with loaded.document.locate_errors():
         found = _find_plan(loaded.experiment)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, LinkLatency, Picture
+from decentral.cli.options import AsJson, Force, LinkLatency, Picture
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
 from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output
 from decentral.cli.units import parse_duration, parse_rate
@@ -45,6 +45,7 @@ def rank(
     ] = None,
     latency: LinkLatency = None,
     output: Picture = None,
+    force: Force = False,
     json: AsJson = False,
 ) -> None:
     """Rank the gallery's graphs by the predicted convergence rate of D-SGD."""
@@ -53,7 +54,7 @@ def rank(
     from decentral.topology.drawing.ranking_figure import write_figure
 
     check_nodes(nodes)
-    check_output(output, PICTURE_SUFFIXES)
+    check_output(output, PICTURE_SUFFIXES, force)
     criterion = Criterion(gamma, lr, noise, _parse_link(parse_model_bytes(parameters, model_bytes), link, latency))
     _check(criterion)
     entries, omitted = rank_topologies(gallery.list_names(), nodes, degree_max, criterion)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, GraphName, Kernel
+from decentral.cli.options import AsJson, Force, GraphName, Kernel
 from decentral.cli.topology import load_topology
 from decentral.cli.topology_gallery import PICTURE_SUFFIXES, Nodes, check_output, write_file
 from decentral.errors import ConfigError
@@ -68,9 +68,10 @@ def walk(
     out: Annotated[
         Path | None, typer.Option("-o", metavar="FILE", help="Image file for a plot of the visits: .svg, .png or .pdf.")
     ] = None,
+    force: Force = False,
 ) -> None:
     """Simulate tokens that walk a graph, and show how fast their visit frequencies approach the target distribution."""
-    check_output(out, PICTURE_SUFFIXES)
+    check_output(out, PICTURE_SUFFIXES, force)
     _, topology = load_topology(name, nodes, options or (), mixes=kernel == "weighted")
     requested, others = _build_chains(topology, kernel, alpha, target)
     walks = _simulate_walks([requested, *others], steps, tokens, seed)

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, Force
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -24,12 +25,15 @@ def merge(
     out: Annotated[
         Path | None, typer.Option("-o", "--out", metavar="FILE", help="Merged file; default: RUN/trace.json.")
     ] = None,
+    force: Force = False,
     json: AsJson = False,
 ) -> None:
     """Merge the ranks' traces on rank 0's clock, for Perfetto (ui.perfetto.dev) or chrome://tracing."""
     from decentral.experiment.tracing import files
     from decentral.experiment.tracing.summary import summarize_traces
 
+    if out is not None:  # the run folder's own file is made anew, like its report
+        refuse_existing(out, force)
     ranks = files.read_rank_traces(run)
     out = out or run / "trace.json"
     files.write_merged_trace(ranks, out)

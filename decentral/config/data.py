@@ -155,6 +155,9 @@ class TableFile(Columns):
     test_fraction: float = Field(TEST_FRACTION, gt=0, lt=1)
     """Fraction of the rows held out for testing if there is no test set. The split is stratified by class, and the same
     for every seed."""
+    standardize_by: Literal["training", "test"] = "training"
+    """The rows that give the scales of the columns. With `test`, that file alone also decides the columns, categories
+    and classes, so exported models reveal it. Differential privacy requires `test`."""
 
     @property
     def is_local(self) -> bool:

@@ -213,6 +213,10 @@ def _load_path(section: config.TableFile | config.DataFolder, **options: Any) ->
 
     if isinstance(section, config.DataFolder):
         return load_folder(section, **options)
+    if section.standardize_by == "test":
+        from decentral.data.public_encoding import load_by_test_rows
+
+        return load_by_test_rows(section, *(options[key] for key in ("folder", "dtype", "targets", "origin")))
     if section.is_local:
         return open_sites(section, *(options[key] for key in ("nodes", "folder", "dtype", "targets"))).load_all()
     return load_table_file(section, **options)

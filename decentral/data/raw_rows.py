@@ -55,7 +55,7 @@ def read_raw_rows(rows: Any, encoding: Encoding) -> Table:
         if not is_category and (found := table.ambiguous.get(names[column.name])):
             _refuse_ambiguous(table, column.name, *found)
         columns[column.name] = (
-            _match_texts(values, column) if is_category else _read_numbers(values, column, table, encoding)
+            match_texts(values, column) if is_category else _read_numbers(values, column, table, encoding)
         )
     lacking = [f"{name} ({count:,})" for name, values in columns.items() if (count := find_missing(values).sum())]
     if lacking and encoding.missing != "fill":
@@ -139,7 +139,7 @@ def _match_columns(table: Table, encoding: Encoding) -> dict[str, str]:
     return {name: str(match) for name, match in matched.items()}
 
 
-def _match_texts(values: Array, column: ColumnEncoding) -> Array:
+def match_texts(values: Array, column: ColumnEncoding) -> Array:
     """Return texts as the categories spell them: a DataFrame may have True for TRUE, or 7 for 007."""
     texts = convert_to_text(values).tolist()
     keys = [_simplify_category(category) for category in column.categories]

@@ -32,6 +32,7 @@ def build_table_data(
     dtype: torch.dtype,
     kind: TargetKind | None,
     origin: str | int | None = None,
+    holds_out: bool = True,
 ) -> Data:
     """Build the Data of a table, and report what became of each column.
 
@@ -40,6 +41,7 @@ def build_table_data(
         label: column with the targets; found by its name if None.
         kind: the experiment's `targets`.
         origin: column that names the origin of each row.
+        holds_out: False makes all rows of a table without `test` both training and test samples.
 
     Raises:
         ConfigError: a column is absent or cannot be encoded, or there are too few rows.
@@ -50,7 +52,10 @@ def build_table_data(
     train, test = apply_spellings(train, test, names, choice.inputs, section)
     train, test, dropped = drop_incomplete_rows(train, test, choice, section)
     targets, classes = _read_targets(train, test, choice.label, section, dtype, kind)
-    if test is None:
+    if test is None and not holds_out:
+        test = train
+        targets = targets._replace(test=targets.train)
+    elif test is None:
         train, test, targets = _hold_out(train, targets, section, origin)
     elif classes is not None and not section.is_earlier:
         check_test_classes(targets.train.numpy(), targets.test.numpy(), classes, section.name)

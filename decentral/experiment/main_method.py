@@ -11,6 +11,7 @@ from pathlib import Path
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.errors import LostNeighborError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.checkpoint.recovery import Recovery
 from decentral.experiment.checkpoint.resume import (
@@ -32,9 +33,10 @@ from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.round_log import open_round_log
-from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
+from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, locate_model, read_metrics
 from decentral.experiment.results.shared_record import SharedMetricsWriter
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
+from decentral.experiment.scoring.privacy_budget import fit_to_budget
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.setup.simulator_setup import clock_kind
@@ -72,6 +74,7 @@ def run_main_method(
     prepared = _prepare_on_ranks(world, experiment, folder, log)
     experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
+    prepared = fit_to_budget(prepared, folder, origin.round if origin else 0, recording.writes, world.broadcast_text)
     if world.returns:
         # This process joins a running job, so its state comes from a neighbor and not from the checkpoint.
         origin = None
@@ -99,7 +102,14 @@ def run_main_method(
     share = shared.share if shared else None
     on_linked = resume if origin else None
     digest = experiment_digest(experiment)
-    return record.run(lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, share, on_linked))
+    try:
+        return record.run(
+            lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, share, on_linked, folder)
+        )
+    except LostNeighborError as error:
+        if not prepared.survives and locate_model(folder, world.rank).exists():
+            error.args = (f"{error}; the trained models are in {folder}, and `decentral export` averages them",)
+        raise
 
 
 def follow_main_method(world: World, experiment: Experiment, folder: Path) -> None:
@@ -153,10 +163,12 @@ def simulate_main_method(
     check_simulatable(prepared)
     recording = Recording(folder, command, progress, clock_kind(prepared.experiment))
     policy = build_checkpoint_policy(folder, prepared, recording.clock, command, origin)
+    nodes = range(prepared.nodes)
+    manifest = validate_checkpoint(origin, prepared, nodes) if origin else None
+    prepared = fit_to_budget(prepared, folder, manifest.round if manifest else 0)
     record = _Record(recording, prepared, MetricsWriter(folder))
-    if policy and origin:
-        nodes = range(prepared.nodes)
-        policy = record.restore(policy, validate_checkpoint(origin, prepared, nodes), nodes)
+    if policy and manifest:
+        policy = record.restore(policy, manifest, nodes)
     return record.run(partial(simulate, recording.follow(prepared), policy=policy, folder=folder))
 
 

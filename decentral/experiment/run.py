@@ -29,6 +29,7 @@ from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpoin
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.local_training.batch_meter import BatchMeter
+from decentral.experiment.results.run_folder import save_model
 from decentral.experiment.results.summary import find_target
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.scoring.evaluation import EvaluationCallback, Evaluator, ShareFunction
@@ -143,6 +144,7 @@ def run_rank(
     tracing: TraceSettings | None = None,
     share: Callable[[RankDriver, float], None] | None = None,
     resume: Callable[[RankDriver], CheckpointPolicy] | None = None,
+    folder: Path | None = None,
 ) -> TrainedModules:
     """Run this process's node of a method on real processes; return its trained module, by node.
 
@@ -156,6 +158,7 @@ def run_rank(
         tracing: where to write the run's timeline; None for no timeline. Tracing does not change the models.
         share: called by all ranks after each evaluation to pass its result on, such as `SharedMetricsWriter.share`.
         resume: called by all ranks once they are linked; returns the policy with the checkpoint to resume from.
+        folder: run folder, which gets the node's model before the final average, in case that fails.
 
     Raises:
         DivergedError: a loss is not finite, here or at another node.
@@ -184,10 +187,22 @@ def run_rank(
                 if not world.ranks.is_first:
                     _train(prepared, hosted, lambda *_, **__: None, None, world)
                     return TrainedModules()
+                if folder is not None and not world.transport.survive:  # which outlives a failed average
+                    prepared = _save_before_average(prepared, objective, folder)
                 trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, share_row)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
+
+
+def _save_before_average(prepared: PreparedRun, objective: Objective, folder: Path) -> PreparedRun:
+    """Return the run, which saves its node's model as soon as the training has ended."""
+
+    def save(round: int, models: Mapping[int, Tensor]) -> None:
+        for node, x in models.items():
+            save_model(folder, node, objective.deploy(x), round)
+
+    return replace(prepared, training_schedule=replace(prepared.training_schedule, on_end=save))
 
 
 def _survive(world: World, driver: RankDriver) -> AbstractContextManager[None]:
@@ -361,7 +376,7 @@ def _train(
     schedule = prepared.training_schedule
     start = task.share_initial_vector()
     saved = hosted.share_snapshots(policy.snapshots if policy else None)
-    with open_checkpointer(policy, driver, world, tree) as checkpointer:
+    with open_checkpointer(policy, driver, world, tree, hosted.algorithm.is_asynchronous) as checkpointer:
         if not hosted.algorithm.is_asynchronous:
             token_recovery = build_token_recovery(hosted.algorithm, driver, hosted.peers)
             starts = {node: task.for_node(node).initial_vector() for node in hosted.peers} if task.groups else None

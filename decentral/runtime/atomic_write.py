@@ -9,15 +9,31 @@ from threading import get_native_id
 
 
 @contextmanager
+def name_in_errors(path: Path) -> Iterator[None]:
+    """Make an OSError of the context name `path`. Errors of `write`, such as that of a full disk, name no file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is not None and (error.filename is None or str(error.filename) == str(_name_temporary(path))):
+            error.filename = str(path)
+        raise
+
+
+def _name_temporary(path: Path) -> Path:
+    return path.with_name(f".{path.name}.{gethostname()}.{get_native_id()}.tmp")
+
+
+@contextmanager
 def replace_atomically(path: Path) -> Iterator[Path]:
     """Yield a temporary path beside `path` for the caller to write, and rename that file to `path` afterwards.
 
     After an OSError the temporary file is removed, and `path` stays as it was.
     """
-    temporary = path.with_name(f".{path.name}.{gethostname()}.{get_native_id()}.tmp")
+    temporary = _name_temporary(path)
     try:
-        yield temporary
-        temporary.replace(path)
+        with name_in_errors(path):
+            yield temporary
+            temporary.replace(path)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
@@ -27,6 +43,14 @@ def write_atomically(path: Path, content: bytes) -> None:
     """Write `content` to a temporary file, flush it to disk, and rename it to `path`."""
     with replace_atomically(path) as temporary, temporary.open("wb") as file:
         file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def append_line(path: Path, line: str) -> None:
+    """Add a line to a text file, and flush it to disk."""
+    with name_in_errors(path), path.open("a", encoding="utf-8") as file:
+        file.write(line + "\n")
         file.flush()
         os.fsync(file.fileno())
 

@@ -66,10 +66,10 @@ def test_check_and_explain_know_each_model(decentral: Command) -> None:
 def test_a_nodes_model_is_exported_and_no_average(decentral: Command) -> None:
     assert decentral("simulate", "mixed.yaml", "--out", "run", "-s", "checkpoint.every=3").code == 0
     for source in ((), ("--from", "round-3")):
-        refused = decentral("export", "run", *source)
+        refused = decentral("export", "run", "--force", *source)
         assert (refused.code, "have no average; use --model best" in refused.line) == (2, True)
         for node, numbers in ((1, 650), (2, 4810)):
-            assert decentral("export", "run", "--model", f"node={node}", *source).code == 0
+            assert decentral("export", "run", "--model", f"node={node}", "--force", *source).code == 0
             assert sum(tensor.numel() for tensor in load_file("model.safetensors").values()) == numbers
 
 

@@ -45,13 +45,6 @@ def test_slurm_gets_account_qos_memory_and_cores(decentral: Command, small: Path
     assert {f"#SBATCH --{line}" for line in ("account=lab-7", "qos=high", "mem=64G", "cpus-per-task=8")} <= {*lines}
 
 
-@pytest.mark.parametrize(("length", "key"), [("rounds=9", "every"), ("duration_s=9", "every_s")])
-def test_a_job_that_could_not_resume_is_told(decentral: Command, small: Path, length: str, key: str) -> None:
-    command = ("launch", "small.yaml", "--with", "slurm", "--dry-run", "-s", "algorithm=streaming", "-s", length)
-    assert f"would restart from scratch; set `checkpoint.{key}`" in decentral(*command).err
-    assert "from scratch" not in decentral(*command, "-s", f"checkpoint.{key}=3").err
-
-
 def test_it_writes_beside_and_never_over(decentral: Command, small: Path) -> None:
     result = decentral("launch", "small.yaml", "--with", "mpirun")
     assert (result.code, result.err) == (0, "")

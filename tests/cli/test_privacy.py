@@ -29,11 +29,13 @@ class Branching(nn.Flatten):
     def forward(self, x): return super().forward(x if x.sum() > 0 else -x)
 class Stream(torch.utils.data.IterableDataset):
     classes = ["even", "odd"]
-    def __iter__(self): return ((torch.full((3,), float(k)), k % 2) for k in range(200))
+    def __init__(self, start): self.start = start
+    def __iter__(self): return ((torch.full((3,), self.start + k), k % 2) for k in range(200))
 def normalized(): return nn.Sequential(nn.BatchNorm2d(1), nn.Flatten(), nn.Linear(64, 10))
 def branching(): return nn.Sequential(Branching(), nn.Linear(64, 10))
-def stream(): return Stream(), Stream()
+def stream(): return Stream(0.0), Stream(0.5)
 """
+NO_BUDGET = "-s", "algorithm={name: dp-sgd, noise: 1}"
 MEANING = "one training sample of one node is replaced by any other; all nodes and the network between them are trusted"
 
 
@@ -66,7 +68,7 @@ def test_tables_have_epsilon_beside_the_accuracy(private: Command, decentral: Co
     for text in (" ".join(result.out.split()), (tmp_path / "a" / "report.html").read_text()):
         assert all(part in text for part in ("Epsilon", "delta 1e-05", "not private", MEANING))
         assert re.search(r"epsilon 3\.\d+ for 2 seeds together", text)
-    private("simulate", "--out", "b", "-s", "algorithm.randomness=seed")
+    private("simulate", "--out", "b", "-s", "algorithm={name: dp-sgd, noise: 1, randomness: seed}")
     assert decentral("report", "a", "b", "--json").json["methods"][0]["b"]["privacy"]["epsilon"] is None
     joint = (tmp_path / "report.html").read_text()
     assert "dp-sgd in a: epsilon 3," in joint
@@ -76,8 +78,8 @@ def test_tables_have_epsilon_beside_the_accuracy(private: Command, decentral: Co
 @pytest.mark.long
 @pytest.mark.usefixtures("blank_curves")
 def test_tuning_voids_the_claim(private: Command) -> None:
-    result = private("speedup", "--simulated", "--tune", "-s", "tune={lr: [0.1, 1], seed: 0}")
-    assert "epsilon not claimed: the learning rate was chosen by" in " ".join(result.out.split())
+    result = private("speedup", "--simulated", "--tune", "-s", "tune={lr: [0.1, 1], seed: 0}", *NO_BUDGET)
+    assert "epsilon not claimed: tuning chooses the settings by" in " ".join(result.out.split())
 
 
 VOIDING = {
@@ -86,15 +88,20 @@ VOIDING = {
     "algorithm.randomness=seed": "the noise follows from the recorded seed",
     "algorithm.delta=0.001": "delta 0.001 would allow publishing",
     "diagnostics=[gradients]": "evaluations record statistics of exact gradients",
+    "diagnostics=[objective]": "evaluations record the exact training loss",
     "data.standardize_by=training": "inputs are standardized by statistics of the training samples",
-    "data={name: table.csv}": "scales or vocabulary",
+    "data={name: table.csv}": "the scales, categories and classes of the table",
     "data={name: quadratics}": "the test samples",
 }
 
 
 @for_each(setting=VOIDING)
-def test_what_voids_the_claim(private: Command, setting: str) -> None:
-    stated = private("simulate", "--json", "-s", "rounds=1", "-s", setting).json["methods"][0]["privacy"]
+def test_what_voids_the_claim_is_refused_with_a_budget(private: Command, setting: str) -> None:
+    if "noise" not in setting:
+        refused = private("simulate", "-s", setting)
+        assert refused.code == 2
+        assert f"epsilon would not hold, since {VOIDING[setting]}" in refused.err.splitlines()[-1]
+    stated = private("simulate", "--json", "-s", "rounds=1", *NO_BUDGET, "-s", setting).json["methods"][0]["privacy"]
     assert stated["epsilon"] is stated["delta"] is stated["epsilon_all_seeds"] is None
     assert stated["voided_by"][0].startswith(VOIDING[setting])
 

@@ -166,7 +166,7 @@ def test_export_of_a_finished_run_and_of_a_checkpoint(decentral: Command, small:
     assert all(torch.equal(saved[name], two[name]) for name in two)
     about = {"format": "pt", "experiment": "small", "round": "12", "model": "node=2", "nodes": "4", "node": "2"}
     assert metadata(small.parent / "saved.safetensors") == about
-    decentral("export", "run", "--model", "node=2", "--from", "round-10", "-o", "saved.safetensors")
+    decentral("export", "run", "--model", "node=2", "--from", "round-10", "-o", "saved.safetensors", "--force")
     assert metadata(small.parent / "saved.safetensors")["round"] == "10"
     assert not torch.equal(load_file(small.parent / "saved.safetensors")["1.weight"], two["1.weight"])
 
@@ -256,7 +256,7 @@ def test_what_going_on_from_a_checkpoint_undoes_is_told(decentral: Command, smal
         in again.err
     )
     earlier = decentral("simulate", str(small), *CHECKPOINTED, "--resume", "run", "--from", "round-10")
-    assert "decentral: resuming from round 10 removes the checkpoints of rounds 12\n" in earlier.err
+    assert "the run resumes from round 10; its later checkpoints and results are in run.attempt-1\n" in earlier.err
     assert "already trained" not in earlier.err
 
 

@@ -75,5 +75,5 @@ def test_the_encoding_is_rebuilt_while_the_table_is_there(released, decentral): 
     table[1:].to_csv("numbered.csv", header=False, index=False)
     assert "numbered.csv has changed since" in fault(api.load_encoding, "run")
     (released / "numbered.csv").unlink()
-    done = decentral("export", "run")
+    done = decentral("export", "run", "--force")
     assert (done.code, "exported without an encoding" in done.err) == (0, True)

@@ -19,9 +19,7 @@ COLUMNS = (
 LACKING_CLASS = r"\S+ node \d+ has no row of class"
 LAST_STEPS = r"the local steps of the last \d+ of \d+ rounds do not reach the server"
 LATE_SCHEDULE = "the learning-rate schedule has .*in rounds, but the run"
-LATER_CHECKPOINTS = r"resuming from round \d+ removes the checkpoints"
 LONG_CURRICULUM = r"order. \S+ uses all samples only after"
-NO_EPSILON = "no epsilon will be claimed"
 NOTHING_LEFT = r"all \d+ rounds are already trained"
 SAME_SAMPLES = r"the test samples of \S+ are training samples too"
 SCALED_RATE = r".*the learning rate is lr \* "
@@ -32,7 +30,6 @@ TARGETS = r"targets of \S+ are read as (\d+ classes|numbers to predict)$"
 OF_SOME_METHODS = (
     ALL_SAMPLES,
     BIASED,
-    NO_EPSILON,
     STARVING_DECAY,
     "an all-reduce links all nodes",
     "the mixing matrix of ring has the eigenvalue",

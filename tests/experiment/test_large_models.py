@@ -15,7 +15,6 @@ from decentral.errors import ConfigError, Notice
 from decentral.runtime import pieces, stored_vectors
 from decentral.runtime.stored_vectors import page_out, store_copy
 from tests.experiment.checkpoint.runs import Place, metrics
-from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 from tests.integrations.loop.model.small_pieces import make_small
 
 LARGE_BYTES = 512
@@ -27,7 +26,6 @@ BRIEF: dict[str, Any] = {"rounds": 9, "evaluate_every": 7}
     "algorithm", ["dsgd", {"name": "streaming", "outer_momentum": "auto", "schedule": {"delay": 2}}], ids=str
 )
 @pytest.mark.long_except("dsgd")
-@ignore(LATER_CHECKPOINTS)
 def test_a_resumed_run_ends_as_that_of_a_small_model(
     algorithm: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,23 +1,26 @@
 """Private runs on every driver, stopped and resumed; and what their ledgers charge."""
 
+from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 from safetensors.torch import load
 
+from decentral import RunResult
 from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.accountant import Release, compute_epsilon
-from decentral.errors import DivergedError, Notice
+from decentral.errors import ConfigError, DivergedError, Notice
 from decentral.experiment.prediction.plan import dry_run
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import create_run_folder, move_run_aside, read_metrics
-from decentral.experiment.scoring.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
+from decentral.experiment.scoring.privacy_claims import INCOMPLETE
 from decentral.experiment.setup.preparation import prepare_main_method
 from tests.experiment.checkpoint.runs import Place, models
-from tests.experiment.notices import ALL_SAMPLES, NO_EPSILON, NOTHING_LEFT, ignore
+from tests.experiment.notices import ALL_SAMPLES, NOTHING_LEFT, ignore
 
 
 def build_place(folder: Path, **algorithm: Any) -> Place:
@@ -33,7 +36,7 @@ def read_privacy(run: Path) -> Privacy:
 
 
 @pytest.mark.parametrize("name", PRIVATE_METHODS)
-@ignore(ALL_SAMPLES, NO_EPSILON)
+@ignore(ALL_SAMPLES)
 def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_path: Path) -> None:
     place = build_place(tmp_path, name=name, noise=1, randomness="seed")
     whole = models(place.simulate("whole"))
@@ -52,39 +55,77 @@ def test_a_method_that_takes_all_samples_says_what_the_batch_size_sets(tmp_path:
         prepare_main_method(build_place(tmp_path, name="diff2", noise=1).experiment())
 
 
-def test_further_rounds_are_charged_with_their_own_noise(tmp_path: Path) -> None:
+def test_a_spent_budget_is_refused_and_can_be_raised(tmp_path: Path) -> None:
+    """Resumed runs spent more than their epsilon, after a warning."""
     place = build_place(tmp_path, epsilon=3)
     first = read_privacy(place.simulate("run"))
-    with pytest.warns(Notice, match=r"will spend epsilon 3\.\d+, not 3"):
-        second = read_privacy(place.simulate("run", resume="", rounds=7))
-    releases = {Release(first.sampling_rate, first.noise): 4, Release(first.sampling_rate, second.noise): 3}
-    assert second.epsilon == compute_epsilon(releases, 1e-5, "replace") > 3
+    trained = models(tmp_path / "run")
+    for more in ({"resume": "round-2"}, {"resume": "", "rounds": 7}):
+        with pytest.raises(ConfigError, match=r"have spent 3, too much for \d more") as refusal:
+            place.simulate("run", **more)
+        assert models(tmp_path / "run") == trained
+    raised = float(str(refusal.value).rpartition("=")[2])
+    second = read_privacy(place.simulate("run", resume="", rounds=7, algorithm={"name": "dp-sgd", "epsilon": raised}))
+    releases = Counter({Release(first.sampling_rate, first.noise): 4})
+    releases[Release(first.sampling_rate, second.noise)] += 3
+    assert 3 < second.epsilon == compute_epsilon(releases, 1e-5, "replace") <= raised
+
+
+@pytest.mark.parametrize("on", ["simulate", "on_ranks"])
+def test_a_run_that_crashed_resumes_within_its_budget(on: str, tmp_path: Path) -> None:
+    place = build_place(tmp_path, epsilon=3)
+    run = place.simulate("run")
+    planned = read_privacy(run).noise
+    ledger = run / "privacy.jsonl"
+    ledger.write_text("".join(ledger.read_text().splitlines(keepends=True)[:3]))  # as after a crash in the third round
+    with pytest.warns(Notice, match="so the noise rises"):
+        found = read_privacy(getattr(place, on)("run", resume="round-2"))
+    releases = {Release(found.sampling_rate, planned): 3, Release(found.sampling_rate, found.noise): 2}
+    assert 2.99 < found.epsilon == compute_epsilon(releases, 1e-5, "replace") <= 3
+
+
+def test_a_budget_needs_a_whole_ledger_that_nothing_has_voided(tmp_path: Path) -> None:
+    run = build_place(tmp_path, noise=9).simulate("run", diagnostics=["gradients"])
+    place = build_place(tmp_path, epsilon=3)
+    with pytest.raises(ConfigError, match="epsilon does not hold for the earlier rounds"):
+        place.simulate("run", resume="", rounds=5)
+    (run / "privacy.jsonl").unlink()
+    with pytest.raises(ConfigError, match="the spent budget is unknown"):
+        place.simulate("run", resume="", rounds=5)
+
+
+def test_a_stored_run_that_would_be_refused_opens_and_resumes_without_a_budget(tmp_path: Path) -> None:
+    place = build_place(tmp_path, epsilon=3)
+    with patch("decentral.experiment.setup.private_setup.list_leaks", return_value=iter(())):
+        run = place.simulate("run", data="digits")
+    assert RunResult(run).model() is not None
+    assert read_privacy(build_place(tmp_path, noise=2).simulate("run", data="digits", resume="", rounds=5)).rounds == 5
 
 
 def test_repeated_rounds_are_charged_again(tmp_path: Path) -> None:
     place = build_place(tmp_path, noise=2)
     run = place.simulate("run")
-    with pytest.warns(Notice, match="removes the checkpoints of rounds 4"):
-        found = read_privacy(place.simulate("run", resume="round-2"))
+    found = read_privacy(place.simulate("run", resume="round-2"))
     assert found.epsilon == compute_epsilon({Release(found.sampling_rate, 2): 6}, 1e-5, "replace")
     move_run_aside(run)  # as --continue does without a checkpoint
     create_run_folder(run, "run")
     assert read_privacy(place.simulate("run")).rounds == 10
 
 
-@ignore(NO_EPSILON, NOTHING_LEFT)
+@ignore(NOTHING_LEFT)
 def test_resuming_forgets_neither_exact_gradients_nor_a_damaged_ledger(tmp_path: Path) -> None:
     place = build_place(tmp_path, noise=2)
     run = place.simulate("run", diagnostics=["gradients"])
-    assert read_privacy(place.simulate("run", resume="", rounds=5)).voided_by == [EXACT_GRADIENTS]
+    assert read_privacy(place.simulate("run", resume="", rounds=5)).voided_by == [
+        "evaluations record statistics of exact gradients (remove gradients from diagnostics)"
+    ]
     for content in ("", '{"round'):
         (run / "privacy.jsonl").write_text(content)
         assert read_privacy(place.simulate("run", resume="", rounds=6)).voided_by == [INCOMPLETE]
 
 
 def test_exact_curvature_voids_the_claim(tmp_path: Path) -> None:
-    with pytest.warns(Notice, match="no epsilon will be claimed: evaluations record the exact curvature"):
-        found = read_privacy(build_place(tmp_path, noise=2).simulate("run", rounds=1, diagnostics=["sharpness"]))
+    found = read_privacy(build_place(tmp_path, noise=2).simulate("run", rounds=1, diagnostics=["sharpness"]))
     assert found.epsilon is None
     assert ["remove sharpness" in reason for reason in found.voided_by] == [True]
 

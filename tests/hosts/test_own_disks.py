@@ -85,7 +85,7 @@ def assert_whole(hosts: Hosts, which: Sequence[int], rounds: Sequence[int], dece
             assert (run / name).read_bytes() == (get_run(hosts, which[0]) / name).read_bytes()
         (method,) = json.loads(decentral("report", str(run), "--json").out)["methods"]
         assert method["final_accuracy"] == read_rows(hosts, host)[-1]["accuracy"] > 0.8
-        exported = decentral("export", str(run), "-o", str(run / "model.safetensors"), "--json")
+        exported = decentral("export", str(run), "-o", str(run / "model.safetensors"), "--force", "--json")
         assert json.loads(exported.out)["round"] == str(rounds[-1])
 
 

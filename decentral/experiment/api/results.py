@@ -32,6 +32,7 @@ from decentral.experiment.report.scopes import AVERAGED_MODEL, CLOCKS, MEAN_OF_N
 from decentral.experiment.report.series import align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.results.recorded_experiment import restore_experiment
@@ -220,7 +221,10 @@ class RunResult:
     def _experiment(self) -> Experiment:
         """The run's experiment, restored from its settings."""
         optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
-        return restore_experiment(self.settings | {"optimizer": optimizer})
+        settings = self.settings | {"optimizer": optimizer}
+        if (self.folder / LEDGER_FILE).exists():  # nothing trains here, so a run that would be refused today opens too
+            settings["algorithm"] = {"name": settings["algorithm"]["name"], "noise": 1}
+        return restore_experiment(settings)
 
     @cached_property
     def _prepared(self) -> PreparedRun:

@@ -18,9 +18,11 @@ from torch.optim import Optimizer
 
 from decentral.config.document import Document
 from decentral.config.loading import LoadedExperiment, find_experiment, validate_document, validate_sections
+from decentral.config.output_files import refuse_existing
 from decentral.config.topology import LISTED_EDGES
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
+from decentral.experiment.results.run_folder import EXPERIMENT_FILE, read_start, write_json
+from decentral.experiment.sweep.folder import SWEEP_FILE
 from decentral.topology.edge_links import FAULT
 from decentral.topology.link_keys import BANDWIDTH, LATENCY, LinkKeys, take_link_keys
 from decentral.topology.node_labels import GIVEN, count_nodes, list_turns
@@ -145,6 +147,7 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[P
         yield Path(document.source), options
         return
     file = folder / EXPERIMENT_FILE
+    refuse_existing(file, _has_run(folder), "it belongs to no run, so give another folder as `out`")
     is_new = not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
     earlier_content = file.read_bytes() if file.exists() else None
@@ -156,7 +159,13 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[P
             file.write_bytes(earlier_content)
         raise
     finally:
-        if is_new and [*folder.iterdir()] == [file]:
-            file.unlink()
-            with suppress(OSError):
+        if earlier_content is None and not _has_run(folder):
+            file.unlink(missing_ok=True)
+        if is_new:
+            with suppress(OSError):  # unless it is empty
                 folder.rmdir()
+
+
+def _has_run(folder: Path) -> bool:
+    """Whether a run, a comparison or a sweep has begun in a folder."""
+    return bool(read_start(folder)) or (folder / SWEEP_FILE).exists()

@@ -12,6 +12,7 @@ from socket import gethostname
 
 from decentral.errors import ConfigError, MissingEnvironmentError, PreemptedError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
+from decentral.experiment.checkpoint.saveable_state import refuse_unsaveable
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
@@ -52,14 +53,11 @@ class Checkpointer:
         """Prepare for a run whose first boundary is `number`, and check early that its state can be saved."""
         self._began = True
         self._begin(number)
-        if self.is_periodic:
-            snapshots()  # fail now, and not at the first checkpoint, if the state cannot be saved
-        elif self._signals.interval_s is not None:
+        if self.is_periodic or self.policy.interval_s is not None:
             try:
-                snapshots()
-            except ConfigError as error:  # neither `every` nor `every_s` is set, so the run may go on without
-                self._signals.interval_s = None
-                warnings.warn(f"the run writes no checkpoints: {error}", stacklevel=3)
+                snapshots()  # fail now, and not at the first checkpoint, if the state cannot be saved
+            except ConfigError as error:
+                raise refuse_unsaveable(error) from error
 
     @property
     def is_periodic(self) -> bool:
@@ -79,6 +77,7 @@ class Checkpointer:
         if round != self._latest and (request or is_due):
             self._latest = round
             self._save(number, round, snapshots())
+            self._signals.restart_timer()  # also if another node has asked
         if request is CheckpointRequest.STOP and not is_last:
             self.wait_until_complete()
             raise self._preemption_error(f"round {round} is checkpointed: resume with `{self.policy.command}`")

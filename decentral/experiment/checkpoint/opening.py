@@ -19,14 +19,18 @@ def link_checkpointers(
     Call this before the run sends its first model, which fills slow links. The context yields None if the run has no
     policy, or if it survives failures: then the ranks agree over the membership's links.
     """
-    if policy is None or world.transport.survive:
+    if policy is None or not policy.can_save or world.transport.survive:
         return nullcontext()
     return closing(world.connect_tree(epoch, "checkpoints", topology))
 
 
 @contextmanager
 def open_checkpointer(
-    policy: CheckpointPolicy | None, driver: Driver, world: World | None, tree: TreeMessages | None
+    policy: CheckpointPolicy | None,
+    driver: Driver,
+    world: World | None,
+    tree: TreeMessages | None,
+    is_asynchronous: bool,
 ) -> Iterator[Checkpointer | None]:
     """Open the checkpointer that the training loop calls between rounds or segments; yield None without a policy.
 
@@ -38,13 +42,13 @@ def open_checkpointer(
         world: all ranks; None in a simulator.
         tree: what `link_checkpointers` has yielded.
     """
-    if policy is None:
+    if policy is None or not policy.can_save:
         yield None
         return
     hosted = driver.hosted_nodes
     survives = world is not None and world.transport.survive
-    # Node 0's timer is enough for all nodes, unless the run may go on without node 0.
-    has_timer = survives or 0 in hosted
+    # Node 0's timer is enough for all nodes, unless they may go on after it has failed or has taken all its steps.
+    has_timer = survives or is_asynchronous or 0 in hosted
     signals = Signals(policy.interval_s if has_timer else None)
     if world is None:
         checkpointer = Checkpointer(policy, signals, hosted)

@@ -40,6 +40,7 @@ class CheckpointPolicy:
         command: command that resumes the run.
         interval_s: seconds of real time between checkpoints; None if rounds or only signals cause them.
         needs_all_nodes: whether a checkpoint that lacks a node cannot be resumed.
+        can_save: whether a checkpoint can hold the run's state. If not, the run may resume, but ignores all requests.
         restored: checkpoint to resume from; None starts from the beginning.
     """
 
@@ -50,6 +51,7 @@ class CheckpointPolicy:
     command: str
     interval_s: float | None = None
     needs_all_nodes: bool = False
+    can_save: bool = True
     restored: RestoredCheckpoint | None = None
 
     @property
@@ -81,7 +83,11 @@ class Signals:
     def request(self, request: CheckpointRequest) -> None:
         self._request = request
         if not request:  # the request was fulfilled, or given up
-            self._since_s = monotonic()
+            self.restart_timer()
+
+    def restart_timer(self) -> None:
+        """Begin a whole interval now."""
+        self._since_s = monotonic()
 
     def catch(self) -> AbstractContextManager[None]:
         """Return a context in which the signals are recorded instead of ending the process; main thread only."""

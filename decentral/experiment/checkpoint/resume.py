@@ -18,16 +18,19 @@ from decentral.config.earlier_defaults import list_implied_options
 from decentral.config.rates import Refined, needs_rounds
 from decentral.config.user_code import digest_user_files
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.checkpoint.later_results import set_later_results_aside
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
+from decentral.experiment.checkpoint.saveable_state import find_unsaveable_state, refuse_unsaveable
 from decentral.experiment.checkpoint.store import CheckpointStore, Manifest
-from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
+from decentral.experiment.results.comparison import ClockKind, Evaluation
 from decentral.experiment.results.run_folder import (
-    AVERAGED_MODEL_FILE,
     collect_versions,
     write_run_description,
 )
+from decentral.experiment.scoring.privacy_claims import fingerprint_public_data
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
+from decentral.runtime.atomic_write import append_line
 from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
 
@@ -53,6 +56,8 @@ CHANGEABLE_KEYS = (
     "root",
 )
 """Keys of an experiment that may differ in a resumed run; the first seed must be the same, and rounds may only grow."""
+_BUDGET_KEYS = (("algorithm", "epsilon"), ("algorithm", "noise"))
+"""Options of a private method that may differ too, since its ledger charges each round with its own noise."""
 _ABSENT = object()
 """Stands for the value of a key that only one of two compared experiments has."""
 
@@ -63,6 +68,12 @@ class ResumePoint:
 
     run_folder: Path
     checkpoint: str | None = None
+
+    @property
+    def round(self) -> int:
+        """The round of the checkpoint, once `select_checkpoint` has named it."""
+        assert self.checkpoint is not None
+        return int(self.checkpoint.removeprefix("round-"))
 
     @property
     def options(self) -> list[str]:
@@ -150,7 +161,7 @@ def build_checkpoint_policy(
         origin: the checkpoint that the run resumes from, if any.
 
     Raises:
-        ConfigError: as in `is_checkpointed`.
+        ConfigError: as in `is_checkpointed`; or checkpoints would be due, and cannot hold the run's state.
     """
     if not is_checkpointed(prepared, resumes=origin is not None):
         return None
@@ -160,7 +171,7 @@ def build_checkpoint_policy(
         nodes=experiment.nodes,
         seed=prepared.task.seed,
         clock=clock,
-        data=prepared.task.fingerprint,
+        data=fingerprint_public_data(prepared.task, is_private=prepared.algorithm.is_private),
         graph=prepared.topology.fingerprint if prepared.topology else None,
         schedule=prepared.method.optimizer.schedule.fingerprint,
         matrices=fingerprint_link_matrices(experiment) if clock == "virtual" else {},
@@ -171,10 +182,19 @@ def build_checkpoint_policy(
     )
     resume = shlex.join(["--resume", str(run)])
     section = experiment.checkpoint
-    # Asynchronous methods pause for a checkpoint, so when it comes changes their results.
-    interval_s = section.interval_s if section.every is None and not prepared.is_asynchronous else None
+    has_period = section.every is not None or section.every_s is not None
+    # Asynchronous methods pause for a checkpoint, so in a simulation the machine's speed would change their results.
+    has_timer = not has_period and (clock == "wall" or not prepared.is_asynchronous)
+    interval_s = section.interval_s if has_timer else None
+    unsaveable = find_unsaveable_state(prepared)
+    if unsaveable and prepared.survives and not prepared.unsaveable:
+        problem = f"{unsaveable}; a node that rejoins needs that state too: use another optimizer, or turn off survive"
+        raise ConfigError(problem, prepared.method.optimizer.path)
+    if unsaveable and (has_period or interval_s is not None):
+        raise refuse_unsaveable(unsaveable)
     needs_all = not prepared.algorithm.resumes_from_models
-    return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s, needs_all)
+    command = f"{command} {resume}"
+    return CheckpointPolicy(run, section, manifest, experiment.rounds, command, interval_s, needs_all, not unsaveable)
 
 
 def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
@@ -219,7 +239,7 @@ def restore_run_folder(
 ) -> CheckpointPolicy:
     """Reset a run folder to a checkpoint, and return the policy with the checkpoint's contents in `restored`.
 
-    Later checkpoints and the final models are removed. The folder's file of evaluations is not changed here; the
+    Later checkpoints and the final models are set aside. The folder's file of evaluations is not changed here; the
     evaluations to keep are returned in `restored`.
 
     Args:
@@ -245,13 +265,11 @@ def restore_run_folder(
         if 0 in hosted:
             warnings.warn(f"{change}, so nodes resume with only their model and optimizer state", Notice, stacklevel=2)
     rows = [row for row in checkpoints.read_metrics(manifest) if _is_evaluated(row, manifest, prepared)]
+    set_later_results_aside(run, manifest.round)
     if 0 in hosted:
-        _warn_of_consequences(checkpoints, manifest.round, prepared)
+        _warn_if_finished(manifest.round, prepared)
         write_run_description(run, experiment, prepared.method, prepared.task.seed, prepared.topology)
         _log_resume(run, manifest.round, command)
-    checkpoints.discard_after(manifest.round)
-    for path in (*run.glob("models/node-*.safetensors"), run / AVERAGED_MODEL_FILE, run / COMPARISON_FILE):
-        path.unlink(missing_ok=True)  # results of a shorter run that has finished
     clock: ClockKind = manifest.clock if manifest.clock == policy.manifest.clock else "none"
     restored = RestoredCheckpoint(manifest, snapshots, rows)
     return replace(policy, manifest=policy.manifest.model_copy(update={"clock": clock}), restored=restored)
@@ -266,11 +284,8 @@ def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | 
     return "transport.survive has changed since the checkpoint" if is_switched else None
 
 
-def _warn_of_consequences(checkpoints: CheckpointStore, round: int, prepared: PreparedRun) -> None:
-    """Warn about later checkpoints that will be removed, and about a run with no rounds left."""
-    if later := [str(other) for other in checkpoints.list_rounds() if other > round]:
-        removed = f"resuming from round {round} removes the checkpoints of rounds {', '.join(later)}"
-        warnings.warn(removed, Notice, stacklevel=3)
+def _warn_if_finished(round: int, prepared: PreparedRun) -> None:
+    """Warn about a run with no rounds left."""
     rounds = prepared.experiment.rounds
     if round >= rounds and not prepared.is_timed:
         done = f"all {rounds} rounds are already trained; to continue, set more rounds, such as -s rounds={2 * round}"
@@ -295,8 +310,7 @@ def _log_resume(run: Path, round: int, command: str) -> None:
         "command": command,
         "versions": collect_versions(),
     }
-    with (run / "resumed.jsonl").open("a", encoding="utf-8") as file:
-        file.write(json.dumps(line) + "\n")
+    append_line(run / "resumed.jsonl", json.dumps(line))
 
 
 def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
@@ -321,7 +335,8 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
     if isinstance(schedule, Refined) and manifest.schedule != schedule.fingerprint:
         problem = f"the factors in {schedule.file} have changed since the checkpoint; restore them, or start a new run"
         raise ConfigError(problem, schedule.path)
-    if manifest.data != prepared.task.fingerprint:
+    public = fingerprint_public_data(prepared.task, is_private=prepared.algorithm.is_private)
+    if manifest.data not in (public, prepared.task.fingerprint):  # earlier releases recorded the second
         raise ConfigError("the samples differ from those that the checkpoint was trained on", ("data",))
     resizes = manifest.nodes != experiment.nodes
     if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):
@@ -342,7 +357,7 @@ def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:
     stored = manifest.experiment["algorithm"]
     trained = manifest.experiment | {"algorithm": stored | list_implied_options(stored)}
     for path, before, now in _find_differences(trained, experiment.model_dump(mode="json")):
-        if path[0] in changeable:
+        if path[0] in changeable or (prepared.algorithm.is_private and path in _BUDGET_KEYS):
             continue
         if before is _ABSENT and _is_default(experiment, path):
             continue  # an earlier release, without the key, did what is the default now

@@ -25,11 +25,11 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
-from decentral.experiment.results.tensor_files import digest_file, is_large, read_large_tensors, write_tensors
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime import pieces
 from decentral.runtime.atomic_write import flush_folder, write_durably
 from decentral.runtime.state_serialization import unshare_memory
+from decentral.runtime.tensor_files import digest_file, is_large, read_large_tensors, write_tensors
 
 MANIFEST_FILE = "manifest.json"
 METRICS_FILE = "metrics.jsonl"

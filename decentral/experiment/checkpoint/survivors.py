@@ -56,6 +56,7 @@ class SurvivorCheckpointer(Checkpointer):
         if round != self._latest and (is_agreed or is_due):
             self._latest = round
             self._save(number, round, snapshots())
+            self._signals.restart_timer()  # also if another node has asked
         if is_agreed and self._take_request(number, is_last) is CheckpointRequest.STOP:
             if self._intents != [_STOPS]:  # other nodes may go on, and must learn that this node leaves
                 self._driver.leave("it received SIGTERM")

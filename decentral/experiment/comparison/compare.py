@@ -44,11 +44,13 @@ from decentral.experiment.results.throughput import has_unequal_speeds, remove_t
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
 from decentral.experiment.scoring.data_distribution import compute_data_distribution
 from decentral.experiment.scoring.evaluation import EvaluationCallback
+from decentral.experiment.scoring.privacy_budget import fit_to_budget
 from decentral.experiment.scoring.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.gradient_times import complete_clock
 from decentral.experiment.setup.graph_baselines import stands_for_ddp
 from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, prepare_all
+from decentral.experiment.setup.privacy_leaks import refuse_further_runs
 from decentral.experiment.setup.simulator_setup import clock_kind
 from decentral.experiment.setup.sites import load_own_site
 from decentral.experiment.setup.stream_plans import add_plans
@@ -115,6 +117,7 @@ def compare_on_ranks(
         ConfigError: bad input, found before the first run of its seed.
         LostNeighborError: a rank failed.
     """
+    refuse_further_runs([experiment])
     epochs = count()
     experiment = add_plans(experiment, resolve_methods(experiment), world)
 
@@ -172,6 +175,7 @@ def compare_simulated(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
+    refuse_further_runs([experiment])
     consensus_steps = load_consensus_steps(folder)
     experiment = add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
@@ -219,7 +223,7 @@ def _compare_methods(
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
 
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
-        fitted = budget.fit(prepared)
+        fitted = fit_to_budget(budget.fit(prepared), recording.folder / name, 0, finished.writes, finished.broadcast)
         runner = make_runner(recording.follow(fitted, name), recording.folder / name)
         metrics = MetricsWriter(recording.folder / name)
         result, diverged = run_and_record(recording, name, fitted, runner, metrics)
@@ -369,7 +373,8 @@ def write_comparison(
         evaluate_every=None if prepared[0].is_timed or budget_s else experiment.evaluate_every,
         parameters=task.parameter_count,
         models=len(task.initial_models),
-        versions={**collect_versions(), **task.data.versions},
+        # A digest of the data would let someone who knows all rows but one test guesses of that row.
+        versions=collect_versions() | ({} if any(map(is_private, prepared)) else dict(task.data.versions)),
         network=network.network,
         links=network.links,
         tuned=chosen.setup if chosen else None,

@@ -29,6 +29,7 @@ from decentral.experiment.results.summary import compute_medians, describe_metri
 from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResult, TuningSetup
 from decentral.experiment.setup.fewer_nodes import keep_first_nodes
 from decentral.experiment.setup.preparation import PreparedRun, prepare
+from decentral.experiment.setup.privacy_leaks import TUNING, has_budget
 from decentral.experiment.training.task import Task, build_task
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 
@@ -78,10 +79,13 @@ def list_untuned_methods(experiment: Experiment) -> list[ResolvedMethod]:
     """List the methods from which trials begin, labeled without their learning rates.
 
     Raises:
-        ConfigError: `tune:` is missing, or names a method or a setting that does not exist.
+        ConfigError: `tune:` is missing, or names a method or a setting that does not exist, or a method sets
+            `epsilon`.
     """
     section = _read_section(experiment)
     resolved = resolve_methods(experiment)
+    if any(map(has_budget, resolved)):
+        raise TUNING.to_error()
     labels = [method.label for method in resolve_methods(with_common_learning_rate(experiment))]
     methods = {label: replace(method, label=label) for method, label in zip(resolved, labels, strict=True)}
     for label, keys in section.only.items():

@@ -7,6 +7,7 @@
 import json
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,8 +15,8 @@ from typing import Any
 
 import torch
 from pydantic import ValidationError
-from safetensors import SafetensorError
-from safetensors.torch import load, save
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import load
 
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.config.registry import METHODS, class_of
@@ -23,11 +24,12 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.experiment.local_training.sparsity import deploy_saved
 from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.privacy_ledger import read_ledger
 from decentral.experiment.results.reading import read_evaluations
-from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
+from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, locate_model
 from decentral.experiment.setup.participation import has_server
-from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.averaged_model import StateDict, to_summation_dtype
+from decentral.runtime.tensor_files import write_tensors
 
 
 @dataclass(frozen=True)
@@ -137,10 +139,20 @@ def _load_finished_run(run: Path) -> RunModels:
             ) from error
 
     def read_model(node: int) -> StateDict:
-        return read(run / "models" / f"node-{node}.safetensors")
+        return read(locate_model(run, node))
 
     read_averaged_model = partial(read, run / AVERAGED_MODEL_FILE) if (run / AVERAGED_MODEL_FILE).exists() else None
-    return RunModels(name, last.round, nodes, last, read_model, model_walks, has_hub, read_averaged_model)
+    round = _read_unevaluated_round(run) or last.round
+    return RunModels(name, round, nodes, last, read_model, model_walks, has_hub, read_averaged_model)
+
+
+def _read_unevaluated_round(run: Path) -> int | None:
+    """Return the round of a run's models if its final average has failed, so that no evaluation has that round."""
+    for file in (run / "models").glob("node-*.safetensors"):
+        with suppress(OSError, SafetensorError), safe_open(file, "pt") as model:
+            round = (model.metadata() or {}).get("round")
+            return None if round is None else int(round)
+    return None
 
 
 def _model_walks(experiment: Mapping[str, Any]) -> bool:
@@ -257,7 +269,12 @@ def _average_models(read_model: Callable[[int], StateDict], nodes: Sequence[int]
     return first | {name: tensor.to(first[name].dtype) for name, tensor in mean.items()}
 
 
+def warn_if_not_private(run: Path) -> None:
+    """Warn if a run of a private method claims no epsilon, since its model is likely to be published."""
+    if reasons := [reason for entry in read_ledger(run) for reason in entry.voided_by]:
+        warnings.warn(f"the exported file is not private: {reasons[0]}", stacklevel=2)
+
+
 def write_model(path: Path, model: StateDict, metadata: Mapping[str, str]) -> None:
     """Write a model as safetensors, atomically."""
-    tensors = {name: tensor.contiguous().clone() for name, tensor in model.items()}  # safetensors refuses shared memory
-    write_atomically(path, save(tensors, metadata=dict(metadata)))
+    write_tensors(path, {name: tensor.contiguous() for name, tensor in model.items()}, dict(metadata))

@@ -3,7 +3,7 @@
 import warnings
 from typing import NamedTuple
 
-from decentral.config import Experiment, MethodSection
+from decentral.config import Experiment
 from decentral.config.loading import LoadedExperiment
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.sweep.cells import list_cells
@@ -63,17 +63,3 @@ def count_ranks(experiment: Experiment, ranks_per_host: int | None) -> RankCount
             f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple of `ranks_per_node`"
         )
     return RankCounts(nodes * count, count, ranks_per_host or count)
-
-
-def warn_without_checkpoints(experiment: Experiment) -> None:
-    """Issue a notice if an asynchronous method would have no checkpoint to resume from after a crash."""
-    method = experiment.algorithm
-    checkpoint = experiment.checkpoint
-    if isinstance(method, MethodSection) and method.is_asynchronous and not (checkpoint.every or checkpoint.every_s):
-        key = "every" if experiment.duration_s is None else "every_s"
-        warnings.warn(
-            f"{method.name} is asynchronous and writes checkpoints only on a signal, so after a crash it would "
-            f"restart from scratch; set `checkpoint.{key}`",
-            Notice,
-            stacklevel=2,
-        )

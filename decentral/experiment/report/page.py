@@ -13,6 +13,7 @@ import numpy as np
 from jinja2 import Environment, StrictUndefined, Template
 from markupsafe import Markup
 
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import OPTIMIZATION_COLUMNS, select_columns, select_scores
@@ -54,6 +55,10 @@ NODE_DIFFERENCES = (
     "consensus_sharpness",
 )
 """Quantities of the section "Between nodes", which show how the nodes' data and models differ."""
+
+
+_MARK = b'<p class="kind">decentral speed-up report</p>'
+"""What the pages of all releases have, and a user's own page lacks."""
 
 
 def write_report(folder: Path) -> Path:
@@ -104,9 +109,12 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
     """Render a template of this package with `values`, write it as the folder's `report.html`, and return that path.
 
     Raises:
-        ConfigError: the page cannot be written.
+        ConfigError: the page cannot be written, or another program's page has its name.
     """
     path = folder / "report.html"
+    refuse_existing(
+        path, path.is_file() and _MARK in path.read_bytes(), "it is no report of decentral, so move it away"
+    )
     page = _compile_template(template).render(**values)
     try:
         write_atomically(path, page.encode())

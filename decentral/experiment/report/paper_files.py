@@ -4,11 +4,13 @@ import csv
 import io
 import warnings
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 from matplotlib.font_manager import FontProperties, findfont, get_font
 
+from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.report import latex
 from decentral.experiment.report.estimates import EstimateTable
@@ -32,7 +34,7 @@ def write_paper_files(
         figures: for each a name for its file, its caption, and the picture.
 
     Raises:
-        ConfigError: the files cannot be written.
+        ConfigError: the files cannot be written, or the user has written or edited one of them.
     """
     tables = {f"table-{grid.name}.tex": latex.format_tables(grid) for grid in grids}
     captions = {f"{name}.pdf": caption for name, caption, _ in figures}
@@ -54,12 +56,28 @@ def write_paper_files(
 def _replace_files(folder: Path, files: Mapping[str, bytes]) -> None:
     """Write files, and remove those that the last call has written and this one does not; a user's own stay."""
     folder.mkdir(exist_ok=True)
-    listed = folder / _LIST_FILE
-    for name in listed.read_text().splitlines() if listed.exists() else ():
-        if name not in files:
-            (folder / Path(name).name).unlink(missing_ok=True)
-    for name, content in {**files, _LIST_FILE: "\n".join(files).encode()}.items():
+    untouched = _list_untouched(folder)
+    for name, content in files.items():
+        path = folder / name
+        is_ours = name in untouched or (path.is_file() and path.read_bytes() == content)
+        refuse_existing(path, is_ours, "it differs from what the last report wrote, so move it away")
+    for name in untouched - files.keys():
+        (folder / name).unlink()
+    listing = "".join(f"{name}\t{sha256(content).hexdigest()}\n" for name, content in files.items())
+    for name, content in {**files, _LIST_FILE: listing.encode()}.items():
         write_atomically(folder / name, content)
+
+
+def _list_untouched(folder: Path) -> set[str]:
+    """Return the names of the files that are as the last report wrote them; earlier releases listed no digests."""
+    listed = folder / _LIST_FILE
+    names = set()
+    for line in listed.read_text().splitlines() if listed.exists() else ():
+        name, _, digest = line.partition("\t")
+        path = folder / Path(name).name
+        if path.is_file() and digest in ("", sha256(path.read_bytes()).hexdigest()):
+            names.add(path.name)
+    return names
 
 
 def _find_lacking_signs(text: str) -> str:

@@ -19,9 +19,9 @@ TRUSTED = {
     "nobody": "neither other nodes nor the network are trusted with a node's messages",
 }
 SCOPE = (
-    "Epsilon covers a run's models and their test scores, not its times or digests of the data. Test samples, classes "
-    "and the nodes' numbers of samples count as public, and your own code must not compute statistics of training "
-    "samples. Every other run on these samples adds to epsilon, including tuning runs."
+    "Epsilon covers a run's models, scores and files, but not its times. Test samples, classes and the nodes' numbers "
+    "of samples count as public, and your own code must not compute statistics of training samples. Every other run on "
+    "these samples adds to epsilon, including tuning runs."
 )
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from pydantic import Field, ValidationError
 
 from decentral.experiment.results.document import Document
+from decentral.runtime.atomic_write import append_line
 
 LEDGER_FILE = "privacy.jsonl"
 
@@ -29,8 +30,7 @@ class LedgerEntry(Document):
 
 def append_entry(folder: Path, entry: LedgerEntry) -> None:
     """Add a round to the ledger of a run folder."""
-    with (folder / LEDGER_FILE).open("a", encoding="utf-8") as file:
-        file.write(entry.model_dump_json() + "\n")
+    append_line(folder / LEDGER_FILE, entry.model_dump_json())
 
 
 def read_ledger(folder: Path) -> list[LedgerEntry]:

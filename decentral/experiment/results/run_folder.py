@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
-from itertools import count
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -30,9 +29,9 @@ from decentral.errors import ConfigError
 from decentral.experiment.results.conditions import Network, TopologySummary
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE
-from decentral.experiment.results.tensor_files import write_tensors
-from decentral.runtime.atomic_write import write_atomically
+from decentral.runtime.atomic_write import name_in_errors, write_atomically
 from decentral.runtime.averaged_model import StateDict, keep_state_dict
+from decentral.runtime.tensor_files import write_tensors
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.spectrum import EXACT_NODES
 from decentral.topology.analysis.summary import mean_matrix_and_gap
@@ -166,10 +165,7 @@ def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
         resumes: whether the run continues an earlier one. If not, the files of another run are moved aside.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        with suppress(OSError):  # the lock keeps out this host's other ranks; NFS cannot lock folders
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with lock_among_ranks(folder):
         existing_start = read_start(folder)
         if existing_start == start or (existing_start and resumes):
             return
@@ -177,8 +173,30 @@ def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
             kept = move_run_aside(folder)
             print_stderr(f"{folder} on {platform.node()} contained another run, which was moved to {kept}")
         write_atomically(folder / "started.json", start.encode())
+
+
+@contextmanager
+def lock_among_ranks(folder: Path) -> Iterator[None]:
+    """Keep this host's other ranks out of the context."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # NFS cannot lock folders
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
     finally:
         os.close(descriptor)
+
+
+def create_attempt_folder(run: Path) -> Path:
+    """Create a new folder `RUN.attempt-N` beside a run's own."""
+    run = run if run.name else run.resolve()  # `--out .`
+    number = 1
+    while True:
+        folder = run.with_name(f"{run.name}.attempt-{number}")
+        with suppress(FileExistsError):
+            folder.mkdir()
+            return folder
+        number += 1
 
 
 def move_run_aside(folder: Path, staying: Sequence[str] = (EXPERIMENT_FILE, LEDGER_FILE)) -> Path:
@@ -187,10 +205,7 @@ def move_run_aside(folder: Path, staying: Sequence[str] = (EXPERIMENT_FILE, LEDG
     Args:
         staying: names of files that are not moved. The privacy ledger stays, since privacy that is spent stays spent.
     """
-    folder = folder if folder.name else folder.resolve()  # `--out .`
-    names = (folder.with_name(f"{folder.name}.attempt-{number}") for number in count(1))
-    kept = next(name for name in names if not name.exists())
-    kept.mkdir()
+    kept = create_attempt_folder(folder)
     for path in list(folder.iterdir()):
         if path.name not in staying:
             path.rename(kept / path.name)
@@ -345,7 +360,7 @@ class MetricsWriter:
             write_atomically(self._path, content)
         elif size < len(content):
             # Not opened for appending: another process may be writing the same bytes to the same place.
-            with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+            with name_in_errors(self._path), open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
                 file.seek(size)
                 file.write(content[size:])
 
@@ -361,11 +376,21 @@ def read_metrics(path: Path) -> list[Evaluation]:
     return [Evaluation.model_validate_json(line) for line in lines if line.endswith("\n")]
 
 
-def save_model(folder: Path, node: int, module: nn.Module) -> None:
-    """Write a node's final model as safetensors, with every parameter and buffer under its own name."""
-    models = folder / "models"
-    models.mkdir(parents=True, exist_ok=True)
-    write_tensors(models / f"node-{node}.safetensors", keep_state_dict(module), {"format": "pt"})
+def locate_model(folder: Path, node: int) -> Path:
+    """Return the file of a node's final model."""
+    return folder / "models" / f"node-{node}.safetensors"
+
+
+def save_model(folder: Path, node: int, module: nn.Module, unevaluated_round: int | None = None) -> None:
+    """Write a node's final model as safetensors, with every parameter and buffer under its own name.
+
+    Args:
+        unevaluated_round: the model's round, if the run's last evaluation is yet to come.
+    """
+    path = locate_model(folder, node)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    round = {} if unevaluated_round is None else {"round": str(unevaluated_round)}
+    write_tensors(path, keep_state_dict(module), {"format": "pt"} | round)
 
 
 def save_averaged_model(folder: Path, model: StateDict) -> None:

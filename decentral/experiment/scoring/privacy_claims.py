@@ -4,27 +4,22 @@ A release is one noisy sum of gradients, and epsilon follows from the releases o
 ledger in the run folder before it begins, so that rounds which are repeated after resuming are counted again.
 """
 
-import math
-import warnings
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
+from zlib import crc32
 
-import torch
-from torch import Tensor
-
-from decentral import config
-from decentral.algorithms.private.accountant import Release, round_up
+from decentral.algorithms.private.accountant import Release
 from decentral.algorithms.private.private_method import PrivateMethod
-from decentral.errors import Notice
 from decentral.experiment.results.comparison import SeedResult
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE, LedgerEntry, append_entry, read_ledger
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.setup.privacy_leaks import TUNING, list_leaks
 from decentral.experiment.setup.private_setup import get_private_method
+from decentral.experiment.training.task import Task
 
-EXACT_GRADIENTS = "evaluations record statistics of exact gradients (remove gradients from diagnostics)"
-TUNED = "the learning rate was chosen by exact scores on training samples (tune on public data, and omit --tune)"
 INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so the privacy budget that the run has spent is unknown"
 
 
@@ -47,9 +42,9 @@ def account_privacy(
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    reasons = list(_list_reasons(method, prepared))
+    reasons = _list_reasons(method, prepared)
     if is_tuned:
-        reasons.append(TUNED)
+        reasons.append(str(TUNING))
     spent = []
     for run in runs:
         entries = read_ledger(folder / run.folder)
@@ -67,15 +62,11 @@ def keep_ledger(prepared: PreparedRun, folder: Path) -> PreparedRun:
     """Return the run, which now enters each round in the ledger of `folder` beforehand if its method is private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return prepared
-    reasons = list(_list_reasons(method, prepared))
-    for reason in reasons:
-        warnings.warn(f"no epsilon will be claimed: {reason}", Notice, stacklevel=2)
+    reasons = _list_reasons(method, prepared)
     is_first = True
 
     def begin(round: int) -> None:
         nonlocal is_first
-        if is_first:
-            _warn_of_excess(method, _count_whole_run(method, read_ledger(folder), round, prepared.experiment.rounds))
         rate, noise = method.describe_round(round)
         append_entry(folder, LedgerEntry(round=round, rate=rate, noise=noise, voided_by=reasons if is_first else []))
         is_first = False
@@ -87,18 +78,6 @@ def _count_whole_run(method: PrivateMethod, entries: Iterable[LedgerEntry], star
     """Count the releases in a ledger's `entries`, plus the releases of the rounds in `range(start, end)`."""
     coming = method.count_releases(end) - method.count_releases(start)
     return Counter(Release(entry.rate, entry.noise) for entry in entries) + coming
-
-
-def _warn_of_excess(method: PrivateMethod, releases: Counter[Release]) -> None:
-    """Warn if the releases cost more than the method's target epsilon, as they can after resuming."""
-    if method.epsilon is None:
-        return
-    spent = method.account(releases)
-    if spent > method.epsilon:
-        text = (
-            f"including its earlier rounds, this run will spend epsilon {round_up(spent, 3):g}, not {method.epsilon:g}"
-        )
-        warnings.warn(text, Notice, stacklevel=2)
 
 
 def _build_statement(method: PrivateMethod, runs: Sequence[Counter[Release]], reasons: Iterable[str]) -> Privacy:
@@ -117,38 +96,18 @@ def _build_statement(method: PrivateMethod, runs: Sequence[Counter[Release]], re
     )
 
 
-def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]:
-    """Yield each reason why the experiment voids the privacy guarantee, together with its remedy."""
-    if method.clip is None:
-        yield "gradients are not clipped (give algorithm.clip)"
-    if math.isinf(method.account(method.count_releases(prepared.experiment.rounds))):
-        yield "no noise is added (give algorithm.epsilon in place of noise)"
-    elif method.randomness == "seed":
-        yield "the noise follows from the recorded seed, so it can be subtracted (set algorithm.randomness: secret)"
-    samples = sum(method.samples)
-    if method.delta * samples >= 1:
-        yield f"delta {method.delta:g} would allow publishing one of the {samples:,} samples (lower algorithm.delta)"
-    if "gradients" in prepared.diagnostics:
-        yield EXACT_GRADIENTS
-    if "sharpness" in prepared.diagnostics:
-        yield "evaluations record the exact curvature on training samples (remove sharpness from diagnostics)"
-    train = prepared.task.data.train_inputs
-    test = prepared.task.data.test_inputs
-    if isinstance(train, Tensor) and isinstance(test, Tensor) and torch.equal(train, test):
-        yield "the test samples, whose exact scores are recorded, are the training samples (use other data)"
-    yield from _list_preprocessing(prepared.experiment.data)
+def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> list[str]:
+    """Return each reason why the experiment voids the privacy guarantee, together with its remedy."""
+    return [str(leak) for leak in list_leaks(method, prepared.experiment, prepared.task.data, prepared.diagnostics)]
 
 
-def _list_preprocessing(section: config.Data) -> Iterator[str]:
-    """Yield a reason if preprocessing lets one training sample change the inputs of other samples.
+def fingerprint_public_data(task: Task, *, is_private: bool) -> int:
+    """Return the CRC of the samples that a run's files record; for a private run, only of what counts as public.
 
-    A built-in data source without the setting `standardize_by` is assumed to do so.
+    A checksum of the training samples would let someone who knows all but one of them test guesses of that one.
     """
-    if isinstance(section, config.OwnCode | config.Quadratics):
-        return
-    if (source := getattr(section, "standardize_by", None)) is None:
-        yield (
-            "scales or vocabulary of the inputs come from the training samples (load the data with your own function)"
-        )
-    elif source == "training":
-        yield "inputs are standardized by statistics of the training samples (set data.standardize_by: test)"
+    if not is_private or task.data.is_local:
+        return task.fingerprint
+    tests = replace(task.data, train_inputs=task.data.test_inputs, train_targets=task.data.test_targets)
+    sizes = repr([len(shard) for shard in task.shards])
+    return crc32(sizes.encode(), replace(task, data=tests, unlabeled=None).fingerprint)

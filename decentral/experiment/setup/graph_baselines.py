@@ -12,6 +12,7 @@ from decentral.config.options import method_section
 from decentral.config.resolved_methods import label_words
 from decentral.config.topology import LISTED_EDGES
 from decentral.errors import Notice
+from decentral.experiment.setup.privacy_leaks import protects_own_data
 from decentral.topology.network_graph import name_network, read_graph_links
 
 TREES = "tree-allreduce"
@@ -26,9 +27,13 @@ def select_network(experiment: Experiment, *, simulated: bool) -> LinkSettings |
 def choose_baselines(experiment: Experiment, *, simulated: bool) -> Experiment:
     """Return the experiment with the baselines for its network; it is unchanged unless that network is a graph.
 
+    The user's own data with a privacy budget gets no default baselines, whose models would not be private.
+
     Raises:
         ConfigError: the network is invalid.
     """
+    if "baselines" not in experiment.model_fields_set and protects_own_data(experiment):
+        return experiment.model_copy(update={"baselines": []})
     section = select_network(experiment, simulated=simulated)
     table = None if section is None else read_graph_links(section, experiment.nodes, experiment.folder)
     if section is None or table is None:

@@ -78,6 +78,7 @@ class PreparedRun:
     original_topology: Topology | None = None
     diagnostics: frozenset[str] = frozenset()  # names of what evaluations measure in addition
     notes: tuple[str, ...] = ()  # how the method differs from its paper, or changes the optimizer
+    unsaveable: str | None = None  # the part of a user's method's state that no checkpoint can hold
 
     @property
     def nodes(self) -> int:
@@ -265,8 +266,8 @@ def prepare(
     prepared = PreparedRun(
         experiment, method, task, local, topology, algorithm, schedule, original, diagnostics, plan.notes
     )
-    _check_stragglers_and_parameters(prepared)
-    return prepared
+    unsaveable = _check_stragglers_and_parameters(prepared)
+    return replace(prepared, unsaveable=unsaveable) if unsaveable else prepared
 
 
 def _list_data_differences(experiment: Experiment, task: Task) -> list[str]:
@@ -325,24 +326,26 @@ def _check_use_of_samples(
         warnings.warn(f"the objective is not measured for {name}, which has no averaged model", Notice, stacklevel=2)
 
 
-def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
+def _check_stragglers_and_parameters(prepared: PreparedRun) -> str | None:
     """Check the stragglers, and whether the algorithm's options suit the model, by trying both out.
 
-    A built-in algorithm runs its `init` on a vector without numbers. A user's own is simulated for a few rounds. The
-    results are discarded, since only the errors matter.
+    A built-in algorithm runs its `init` on a vector without numbers. A user's own is simulated for a few rounds.
+
+    Returns:
+        The part of a user's method's state that no checkpoint can hold, if any.
     """
     prepared.build_straggler(0)  # checks the stragglers of all nodes
     if prepared.algorithm.needs_real_processes:  # its optimizer steps the module, and is never bound to a flat vector
-        return
+        return None
     if is_user_algorithm(prepared.algorithm):  # a user's code may read numbers, which a meta tensor lacks
         sparsity = prepared.task.sparsity
         sparsity_changes_updates = sparsity is not None and sparsity.changes_updates
         is_optimizer_given = bool(prepared.method.optimizer.model_fields_set) or sparsity_changes_updates
         x = flat_parameters(prepared.task.initial_model)
         samples = prepared.training_task.relative_samples
-        prepared.plan.try_method(x, prepared.task.layout, is_optimizer_given, samples)
-    else:
-        prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
+        return prepared.plan.try_method(x, prepared.task.layout, is_optimizer_given, samples)
+    prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
+    return None
 
 
 class _PlannedMethod(NamedTuple):

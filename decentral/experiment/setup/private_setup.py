@@ -10,10 +10,11 @@ from typing import cast
 
 from decentral.algorithms.private.clipped_sum import compute_sample_gradients
 from decentral.algorithms.private.private_method import PrivateMethod
-from decentral.config import Experiment
+from decentral.config import Experiment, TableFile
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice, locate_at
 from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.setup.privacy_leaks import EXACT_DIAGNOSTICS, list_leaks
 from decentral.experiment.training.loss_weights import is_weighted_mean
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
@@ -29,7 +30,8 @@ def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Exp
     """Return a private algorithm with its noise calibrated for this run. Other algorithms are returned unchanged.
 
     Raises:
-        ConfigError: the options contradict each other, or single samples have no gradients.
+        ConfigError: the options contradict each other, single samples have no gradients, or a setting would void the
+            method's `epsilon`.
     """
     if (private := get_private_method(algorithm)) is None:
         return algorithm
@@ -38,6 +40,10 @@ def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Exp
     with locate_at(section.path):
         calibrated = private.for_run(experiment.rounds, samples, task.batch_sizes)
     _check_task(task, section.name)
+    leak = next(list_leaks(calibrated, experiment, task.data, select_diagnostics(algorithm, experiment)), None)
+    if leak is not None and calibrated.epsilon is not None:
+        with locate_at(section.path):
+            raise leak.to_error()
     is_batch_size_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
     if is_batch_size_given and calibrated.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
         text = (
@@ -78,10 +84,15 @@ def _check_task(task: Task, name: str) -> None:
 def select_diagnostics(algorithm: Algorithm, experiment: Experiment) -> frozenset[str]:
     """Return the names of the diagnostics that a run measures.
 
-    A private method leaves out `gradients`, which measures exact gradients, unless the experiment asks for it.
+    Unless the experiment lists them, sites measure none, since they would send what training does not need. A private
+    method then leaves out those that read training samples.
     """
-    omits_gradients = get_private_method(algorithm) is not None and "diagnostics" not in experiment.model_fields_set
-    return frozenset(name for name in experiment.diagnostics if not (omits_gradients and name == "gradients"))
+    names = frozenset(experiment.diagnostics)
+    if "diagnostics" in experiment.model_fields_set:
+        return names
+    if isinstance(experiment.data, TableFile) and experiment.data.is_local:
+        return frozenset()
+    return names.difference(EXACT_DIAGNOSTICS) if algorithm.is_private else names
 
 
 def omit_withheld_loss(algorithm: Algorithm, observe: Callable[[Evaluation], None]) -> Callable[[Evaluation], None]:

@@ -18,6 +18,7 @@ from decentral.experiment.setup.gradient_times import (
     compute_slowdown,
     read_gradient_seconds,
 )
+from decentral.runtime.atomic_write import name_in_errors
 from decentral.runtime.simulator import EventLog, Outages, RecordedRun, SimulatedLink, Slowdowns, VirtualTime
 from decentral.runtime.simulator.graph_links import GraphLinks
 from decentral.runtime.simulator.lines import SimulatedLine
@@ -187,7 +188,8 @@ def open_event_log(
         yield None
         return
     resumed = resumed and (folder / EVENT_LOG_FILE).exists()
-    with (folder / EVENT_LOG_FILE).open("r+" if resumed else "w", encoding="utf-8") as file:
+    path = folder / EVENT_LOG_FILE
+    with name_in_errors(path), path.open("r+" if resumed else "w", encoding="utf-8") as file:
         log = EventLog(file)
         if not resumed:
             log.write_start(nodes)

@@ -16,6 +16,7 @@ from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice, UnitWarning
 from decentral.data.loading import open_sites
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError
+from decentral.experiment.setup.privacy_leaks import SITES, protects_own_data
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.patches.torch_names import NormBase
@@ -38,6 +39,8 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
     """
     if (sites := _open_sites(experiment)) is None:
         return None
+    if protects_own_data(experiment):  # before the first sum is sent
+        raise SITES.to_error()
     with warnings.catch_warnings():
         # Ranks other than 0 usually print no warnings, but only they know how their own files were read.
         if world.rank != 0 and not world.returns:

@@ -15,6 +15,7 @@ from decentral.config.loading import LoadedExperiment, validate_document
 from decentral.config.topology import hide_edges
 from decentral.config.values import flatten_settings, format_value
 from decentral.errors import ConfigError
+from decentral.experiment.setup.privacy_leaks import refuse_further_runs
 
 MAX_CELLS = 1000
 """Slurm's default limit for an array, too."""
@@ -81,7 +82,11 @@ def list_cells(loaded: LoadedExperiment) -> list[Cell]:
     with loaded.document.locate_errors():
         swept = _read_swept_values(loaded.experiment)
     counts: dict[str, int] = {}
-    return [_build_cell(loaded, dict(zip(swept, values, strict=True)), counts) for values in product(*swept.values())]
+    cells = [_build_cell(loaded, dict(zip(swept, values, strict=True)), counts) for values in product(*swept.values())]
+    if len(cells) > 1:
+        with loaded.document.locate_errors():
+            refuse_further_runs([cell.experiment for cell in cells])
+    return cells
 
 
 def _read_swept_values(experiment: Experiment) -> dict[str, list[Any]]:

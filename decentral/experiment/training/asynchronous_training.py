@@ -125,6 +125,7 @@ class AsynchronousTraining(ABC):
         if not self.is_over:
             self._evaluate_due_rows(fmean(steps), inf)
         elif min(rows) < self._last_row:
+            self._schedule.on_end(self.round, self._hosted.read_models(self._nodes))
             self._evaluate_due_rows(fmean(steps), self._schedule.duration_s or max(ends_s))
             self._evaluation.evaluate_now(ended_s)
             self._row = self._last_row

@@ -50,6 +50,8 @@ class TrainingSchedule:
     evaluate_every_s: float | None = None  # the evaluation interval of a run with `duration_s`
     on_round: Callable[[int], None] = lambda _: None  # called with the number of completed rounds before each round
     on_time: Callable[[float], None] = lambda _: None  # called with the time after each asynchronous step
+    # Called with the round and the hosted models before they are averaged for the last time, which may fail.
+    on_end: Callable[[int, Mapping[int, Tensor]], None] = lambda *_: None
 
     def is_evaluation_due(self, round: int) -> bool:
         """Whether an evaluation follows this round."""
@@ -114,7 +116,9 @@ def train(
         clock.seconds = max(saved[number].seconds for number in nodes)
 
     def evaluate(losses: Mapping[int, Tensor]) -> None:
-        is_last = conclude is not None and first_node.round == schedule.rounds
+        is_last = first_node.round == schedule.rounds
+        if is_last:
+            hosted.first_rank.run(lambda: schedule.on_end(schedule.rounds, hosted.read_models(nodes)))
         last_call = conclude if is_last else None
         hosted.first_rank.run(partial(_evaluate, hosted, nodes, clock.seconds, losses, measure, last_call))
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from torch import nn
 
 from decentral.errors import ConfigError
@@ -29,7 +29,8 @@ from decentral.integrations.loop.state.shared_state import divide_optimizer
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import to_plain
-from decentral.runtime.state_serialization import pack, unpack, unshare_memory
+from decentral.runtime.state_serialization import pack, unpack
+from decentral.runtime.tensor_files import write_tensors
 
 NodeState = Mapping[str, Any]
 
@@ -67,9 +68,8 @@ def write_node_state(model: nn.Module, step: int, folder: Path) -> None:
     """Write the node's file to a checkpoint's folder, whole or not at all."""
     folder.mkdir(parents=True, exist_ok=True)
     tree, tensors = pack(to_plain(dump_node_state(model, step)), "node")
-    unfinished = folder / f".{name_node_file()}"
-    save_file(unshare_memory(tensors), unfinished, {"tree": json.dumps(tree)})
-    unfinished.replace(folder / name_node_file())
+    on_cpu = {name: tensor.cpu() for name, tensor in tensors.items()}
+    write_tensors(folder / name_node_file(), on_cpu, {"tree": json.dumps(tree)})
 
 
 def remove_node_states(folder: Path) -> None:

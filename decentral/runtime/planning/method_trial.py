@@ -29,7 +29,7 @@ MAX_NUMBERS = 20_000_000
 
 def try_method(
     algorithm: Algorithm, peer_of: Callable[[int], Peer], nodes: int, start: Tensor, is_optimizer_given: bool
-) -> None:
+) -> str | None:
     """Simulate a few rounds of a user's method, and warn about likely mistakes.
 
     Args:
@@ -37,12 +37,15 @@ def try_method(
         start: `(d,)`, the initial model, which is not changed.
         is_optimizer_given: True if the user chose an optimizer, which the method then should use.
 
+    Returns:
+        Which part of the method's state no checkpoint can hold; None if none was found.
+
     Raises:
         ConfigError: the method fails, replaces `state.x`, does not await an effect, or keeps the driver's memory.
     """
     warn_of_unused_results(type(algorithm))
     if nodes * len(start) > MAX_NUMBERS:
-        return
+        return None
     used: set[str] = set()  # the attributes of the local optimizers that the method uses
     recording = copy(algorithm)
     object.__setattr__(recording, "local", RecordingOptimizerFactory(algorithm.local, used))
@@ -56,9 +59,9 @@ def try_method(
                 f"{name} keeps a gradient or a received payload from one round to the next, but that memory is reused: "
                 "keep a copy, as tensor.clone()"
             )
-        _warn_of_nondeterminism(algorithm, trial, first, again)
+        unsaveable = _try_restart(algorithm, trial, first, again)
     except EndlessStepError:
-        return
+        return None
     if _is_untrained(algorithm, first, start):
         model_name = "token.x" if algorithm.passes_tokens else "state.x"
         warnings.warn(
@@ -73,38 +76,40 @@ def try_method(
             stacklevel=find_stack_level(),
         )
     _warn_of_unused_optimizer(algorithm, used, is_optimizer_given)
+    return unsaveable
 
 
-def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResult, again: TrialResult) -> None:
+def _try_restart(algorithm: Algorithm, trial: Trial, first: TrialResult, again: TrialResult) -> str | None:
     """Warn if a method gives other models in a second run, or after a restart from a checkpoint.
 
     Args:
         first: the result of the normal run.
         again: the result of the run with other global seeds.
+
+    Returns:
+        What `try_method` returns.
     """
     name = type(algorithm).__name__
-    if not torch.equal(first.models, again.models) and torch.equal(first.models, trial.run(algorithm).models):
+    is_random = not torch.equal(first.models, again.models) and torch.equal(first.models, trial.run(algorithm).models)
+    if is_random:
         warnings.warn(
             f"{name} draws from a global random generator, which simulated nodes share, so that simulated and real "
             "runs differ; draw from peer.generator(purpose)",
             stacklevel=find_stack_level(),
         )
-        return
     try:
         resumed = trial.run(algorithm, resumes=True)
         for state in resumed.states.values():
             pack(state, "state")
     except ConfigError as error:
-        warnings.warn(
-            f"{name}: {error}; so its runs can be neither checkpointed nor resumed", stacklevel=find_stack_level()
-        )
-        return
-    if not torch.equal(first.models, again.models) or not torch.equal(first.models, resumed.models):
+        return f"{name}: {error}"
+    if not is_random and not (torch.equal(first.models, again.models) and torch.equal(first.models, resumed.models)):
         warnings.warn(
             f"{name} keeps something outside of its State, as in a class attribute or a global variable, which "
             "simulated nodes share and checkpoints do not contain; make it a field of the State",
             stacklevel=find_stack_level(),
         )
+    return None
 
 
 def _is_untrained(algorithm: Algorithm, outcome: TrialResult, start: Tensor) -> bool:

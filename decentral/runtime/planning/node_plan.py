@@ -114,11 +114,13 @@ class NodePlan:
 
     def try_method(
         self, x: Tensor, layout: Layout, is_optimizer_given: bool, samples: Callable[[int], float] = lambda _: 1.0
-    ) -> None:
+    ) -> str | None:
         """Simulate a few rounds of the user's own method from the model `x: (d,)`; see `method_trial.try_method`."""
         # All nodes take part: in a trial's few rounds, a draw may never include two neighbors.
         plan = replace(self, topology=self.topology and replace(self.topology, participation=None))
-        try_method(self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given)
+        return try_method(
+            self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given
+        )
 
     def has_nccl_links(self, transport: Transport, device_name: str) -> bool:
         """Whether nodes on a device would have a communicator of NCCL for their links."""

@@ -1,7 +1,6 @@
 """Converts a State to a JSON tree and named tensors. The package's docstring describes the tree."""
 
 import math
-import warnings
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from typing import Any
@@ -12,7 +11,6 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Transient
 from decentral.interface.optimizer import FlatOptimizer
-from decentral.interface.optimizer_state import WrappingOptimizer
 from decentral.interface.peer import Ticket
 from decentral.runtime.state_serialization.class_names import name_class
 
@@ -105,14 +103,6 @@ class _Packer:
 
     def _pack_optimizer(self, bound: FlatOptimizer, name: str) -> Any:
         state = get_optimizer_state(bound)
-        extra_keys = [key for key in state if key not in ("state", "param_groups")]
-        # Extra keys that cannot be stored are left out, except for Lookahead, which needs them to resume.
-        if extra_keys and not isinstance(bound.optimizer, WrappingOptimizer):
-            try:
-                pack(state, f"{name}.optimizer", self._device)
-            except ConfigError as error:  # no error, since release 0.1 ran such optimizers, and stored only two keys
-                warnings.warn(f"{error}; the checkpoint omits {extra_keys}, so a resumed run may differ", stacklevel=1)
-                state = {key: part for key, part in state.items() if key not in extra_keys}
         return {"optimizer": [self.pack(bound.x, f"{name}.x"), self.pack(state, f"{name}.optimizer")]}
 
     def _pack_key(self, key: object, name: str) -> Any:

@@ -9,12 +9,12 @@ import pytest
 from safetensors.torch import load_file
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS, HUB_METHODS
-from decentral.errors import ConfigError, Notice, PreemptedError
+from decentral.errors import ConfigError, PreemptedError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE
 from tests.experiment.checkpoint.asynchronous_runs import CLOCK, STEPS, TIME, VARIATIONS, stopped
 from tests.experiment.checkpoint.runs import NODES, Place, models
-from tests.experiment.notices import BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT, ignore
+from tests.experiment.notices import BATCH_NORM, BIASED, NOTHING_LEFT, ignore
 
 
 def checkpoints(run: Path) -> list[str]:
@@ -33,7 +33,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
 @pytest.mark.long_except("ad-psgd", "fedbuff")
-@ignore(BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT)
+@ignore(BATCH_NORM, BIASED, NOTHING_LEFT)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
     place = Place(tmp_path, **STEPS | {"evaluate_every": 7} | variation)
@@ -140,7 +140,6 @@ def test_what_would_not_be_the_same_run_is_refused(tmp_path: Path) -> None:
     log = (run / EVENT_LOG_FILE).read_text()
     (run / EVENT_LOG_FILE).write_text(log[:99])
     with (
-        pytest.warns(Notice, match="removes the checkpoints"),
         pytest.raises(ConfigError, match="the event log has 99 bytes, and had"),
     ):
         place.simulate("run", resume=f"round-{CheckpointStore(run).list_rounds()[0]}")

@@ -6,8 +6,8 @@ import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.experiment.checkpoint.asynchronous_runs import STEPS, VARIATIONS
-from tests.experiment.checkpoint.runs import Place, models
-from tests.experiment.notices import BIASED, ignore
+from tests.experiment.checkpoint.runs import Place, metrics, models
+from tests.experiment.notices import BIASED, NOTHING_LEFT, ignore
 
 
 @pytest.mark.parametrize("on", ["simulate", "on_ranks"])
@@ -33,6 +33,16 @@ def test_rounds_given_by_the_user_decide_alone(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["swift", "async-sgd"])
 @ignore(BIASED)
 @pytest.mark.long_except("async-sgd")
-def test_an_asynchronous_run_does_not_pause_for_them(name: str, tmp_path: Path) -> None:
+def test_a_simulated_asynchronous_run_does_not_pause_for_them(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **{**STEPS, **VARIATIONS[name]}, rounds=5)
     assert CheckpointStore(place.simulate("run", checkpoint={"interval_s": 1e-9})).list_rounds() == []
+
+
+@ignore(NOTHING_LEFT)
+def test_an_asynchronous_run_on_ranks_is_checkpointed_too(tmp_path: Path) -> None:
+    """It wrote checkpoints only on a signal, so a crash lost all of its training."""
+    place = Place(tmp_path, algorithm="swift", rounds=6, diagnostics=[], model="linear", partition="iid")
+    run = place.on_ranks("run", wire="shared-memory", checkpoint={"interval_s": 1e-9})
+    first = CheckpointStore(run).list_rounds()[0]
+    place.on_ranks("run", wire="shared-memory", resume=f"round-{first}", checkpoint={})
+    assert metrics(run)[-1]["round"] == 6

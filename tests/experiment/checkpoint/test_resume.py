@@ -17,6 +17,7 @@ from decentral.experiment.checkpoint.resume import (
     build_checkpoint_policy,
     validate_checkpoint,
 )
+from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.setup.preparation import prepare_main_method
@@ -146,12 +147,12 @@ def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
     assert saved["2.num_batches_tracked"] == 14
 
 
-def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(finished: Path, tmp_path: Path) -> None:
+def test_an_older_checkpoint_is_gone_on_from_and_later_ones_move(finished: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
     shutil.copytree(finished, tmp_path / "run")
-    with pytest.warns(Notice, match="resuming from round 5 removes the checkpoints of rounds 10, 14"):
-        run = place.simulate("run", resume="round-5", rounds=9)
+    run = place.simulate("run", resume="round-5", rounds=9)
     assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["round-00000005", "round-00000009"]
+    assert CheckpointStore(tmp_path / "run.attempt-1").list_rounds() == [10, 14]
     assert_same(finished, place.simulate("run", resume=""))
 
 
@@ -216,7 +217,7 @@ def test_other_samples_are_refused(tmp_path: Path) -> None:
         validate_checkpoint(ResumePoint(tmp_path / "run"), ready, range(NODES))
 
 
-def test_what_no_checkpoint_can_hold_is_told_before_the_first_round(tmp_path: Path) -> None:
+def test_what_no_checkpoint_can_hold_is_refused_before_the_first_round(tmp_path: Path) -> None:
     (tmp_path / "loose_code.py").write_text(
         "from dataclasses import dataclass\nfrom decentral.interface.algorithm import Algorithm, State\n"
         "@dataclass(slots=True)\nclass S(State):\n    seen: set\n"
@@ -226,8 +227,8 @@ def test_what_no_checkpoint_can_hold_is_told_before_the_first_round(tmp_path: Pa
         "        state.local.step(gradient)\n        return loss\n"
     )
     place = Place(tmp_path, algorithm="loose_code:Loose", rounds=5, diagnostics=[])
-    told = r"Loose: a checkpoint cannot hold state\.seen"
-    with pytest.warns(UserWarning, match=told), pytest.raises(ConfigError, match=r"state\.seen, of type set"):
-        place.simulate("refused")
-    with pytest.warns(UserWarning, match=told), pytest.warns(UserWarning, match="the run writes no checkpoints"):
-        place.simulate("never checkpointed", checkpoint={})
+    for checkpoint in ({"every": 2}, {}):
+        with pytest.raises(ConfigError, match=r"state\.seen, of type set.*set checkpoint: \{interval_s: null\}"):
+            place.simulate("refused", checkpoint=checkpoint)
+    assert not any((tmp_path / "refused").iterdir())
+    place.simulate("never checkpointed", checkpoint={"interval_s": None})

@@ -14,7 +14,6 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.experiment.checkpoint.runs import NODES, Place, metrics, models
-from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 
 
 class KilledError(BaseException):
@@ -181,7 +180,6 @@ def test_another_runs_file_in_its_place_is_refused(run: tuple[Place, Path]) -> N
         place.simulate("run", resume="")
 
 
-@ignore(LATER_CHECKPOINTS)
 def test_the_damaged_newest_is_passed_over_only_when_asked(run: tuple[Place, Path], finished: Any) -> None:
     place, folder = run
     for round in (10, 14):

@@ -16,10 +16,10 @@ from decentral.interface.peer import FullGradient
 from tests.experiment.checkpoint.runs import Place, assert_same, models
 from tests.experiment.local_training.data_orders import ORDERS, PACED
 from tests.experiment.local_training.methods import FOUR_ROUNDS, PRIVATE
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, TARGETS, ignore
 from tests.support.combinations import for_each
 
-pytestmark = ignore(LATER_CHECKPOINTS, TARGETS)
+pytestmark = ignore(TARGETS)
 
 
 DATA = """

@@ -18,11 +18,11 @@ from tests.experiment.local_training.data_orders import PACED
 from tests.experiment.local_training.methods import EIGHT_ROUNDS, PRIVATE, SIMULATED, choose_settings, take_in_turn
 from tests.experiment.local_training.regularizer_sections import REGULARIZERS
 from tests.experiment.local_training.sparse_runs import SECTIONS, assert_deployed, export, read_saved
-from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
+from tests.experiment.notices import OF_SOME_METHODS, ignore
 
 pytestmark = [
     pytest.mark.long,
-    ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS),
+    ignore(*OF_SOME_METHODS),
     pytest.mark.filterwarnings("ignore:the refined learning rate peaks"),
 ]
 

@@ -40,17 +40,19 @@ def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
 
 
 class Tagged(torch.optim.SGD):
+    """An optimizer that has a part of its state only after a step, where no check of the first round sees it."""
+
     def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | {"tag": object()}
+        return super().state_dict() | ({"tag": object()} if self.state else {})
 
 
-def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path: Path) -> None:
+def test_state_that_cannot_be_stored_is_refused_before_training(tmp_path: Path) -> None:
+    """Checkpoints omitted it with a warning, so that a resumed run differed."""
     place = Place(tmp_path, **FOUR_ROUNDS, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
-    place.changes |= {"diagnostics": []}
-    with pytest.warns(UserWarning, match=r"omits \['tag'\]"):
-        place.simulate("stopped", rounds=2)
-    with pytest.warns(UserWarning, match=r"omits \['tag'\]"):
-        assert_same(place.simulate("stopped", resume=""), place.simulate("whole"))
+    with pytest.raises(ConfigError, match=r"cannot hold state\.local\.optimizer\.tag.*interval_s: null"):
+        place.simulate("run", checkpoint={})
+    assert not any((tmp_path / "run").iterdir())
+    place.simulate("run", checkpoint={"interval_s": None}, diagnostics=[])
 
 
 @long

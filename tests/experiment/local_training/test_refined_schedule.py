@@ -16,7 +16,6 @@ from decentral.optim.schedules import Norm, Schedule, refine_schedule
 from tests.experiment.checkpoint.runs import NODES, Place, assert_same, models
 from tests.experiment.local_training.data_orders import PACED
 from tests.experiment.local_training.methods import FOUR_ROUNDS
-from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = pytest.mark.filterwarnings("ignore:the refined learning rate peaks")
@@ -87,7 +86,6 @@ def test_a_file_is_stretched_and_warmed_up(tmp_path: Path) -> None:
     assert_same(read, place.simulate("linear", optimizer={"schedule": {"name": "linear", "rounds": 4, "warmup": 2}}))
 
 
-@ignore(LATER_CHECKPOINTS)
 def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
     place, path = Place(tmp_path, **FOUR_ROUNDS, optimizer={"schedule": "rates.txt"}), tmp_path / "rates.txt"
     place.changes |= {"diagnostics": []}

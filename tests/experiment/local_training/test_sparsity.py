@@ -19,7 +19,7 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.experiment.checkpoint.runs import TREE, VARIATIONS, Place, assert_same, metrics, models
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.local_training.sparse_runs import DPF, SECTIONS, assert_deployed, export, read_saved
-from tests.experiment.notices import BATCH_NORM, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
 from tests.support.combinations import for_each
 
 WEIGHTS = np.r_[:512, 520:600]  # of the 610 parameters
@@ -27,7 +27,6 @@ WEIGHTS = np.r_[:512, 520:600]  # of the 610 parameters
 
 @pytest.mark.parametrize("kind", SECTIONS)
 @pytest.mark.long_except(every=2)
-@ignore(LATER_CHECKPOINTS)
 def test_deployed_models_are_evaluated_and_exported_and_dense_ones_resume(kind: str, tmp_path: Path) -> None:
     place = Place(tmp_path, sparsity=SECTIONS[kind], rounds=7, evaluate_every=5)
     run, task = place.simulate("whole"), prepare_main_method(place.experiment()).task
@@ -129,7 +128,7 @@ SURROUNDINGS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SURROUNDINGS)
-@ignore(LATER_CHECKPOINTS, TARGETS)
+@ignore(TARGETS)
 def test_other_keys_work_with_it(name: str, tmp_path: Path) -> None:
     for kind in sorted(SECTIONS.keys() - ({"mask"} if name == "models per node" else set())):
         place = Place(tmp_path, **EIGHT_ROUNDS, **SURROUNDINGS[name], sparsity=SECTIONS[kind])

@@ -30,7 +30,7 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
 from tests.experiment.local_training.matching_sections import DRIFTING, MIXING
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(BATCH_NORM)
@@ -137,7 +137,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", ["dsgd", *(pytest.param(name, marks=pytest.mark.long) for name in SETTINGS)])
-@ignore(LATER_CHECKPOINTS)
 def test_mixing_resumes_with_the_same_bits(tmp_path: Path, name: str) -> None:
     place = Place(tmp_path, **DRIFTING | SETTINGS.get(name, {}), **EIGHT_ROUNDS, weight_matching="mixing")
     whole = place.simulate("whole")

@@ -25,7 +25,7 @@ from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.experiment.checkpoint.runs import Place, metrics, models
-from tests.experiment.notices import LAST_STEPS, LATER_CHECKPOINTS, ignore
+from tests.experiment.notices import LAST_STEPS, ignore
 from tests.support.combinations import for_each
 
 INTERMITTENT_GOSSIP = [name for name, kind in ALGORITHMS.items() if kind.allows_absence]
@@ -117,7 +117,6 @@ def test_meter_and_loss_are_of_the_present_nodes(name: str, tmp_path: Path) -> N
 
 @each_method(*SERVER_METHODS, "fedavg", "local-descent")
 @pytest.mark.long_except(every=10)
-@ignore(LATER_CHECKPOINTS)
 def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 12})
     place.simulate("parts", rounds=6)

@@ -199,13 +199,18 @@ def test_right_methods_pass_without_a_word(method: type[Algorithm]) -> None:
         (NoiseOfTorch, r"NoiseOfTorch draws from a global random generator.*peer\.generator"),
         (ChanceOfNumPy, r"ChanceOfNumPy draws from a global random generator"),
         (SameNoiseEachRound, r"peer\.generator\('noise'\) in several rounds.*the same random numbers"),
-        (KeepsAFunction, r"KeepsAFunction: a checkpoint cannot hold state\.scale, of type function"),
         (Misspells, r"Misspells defines own_step.*did you mean 'owns_step'"),
     ],
 )
 def test_what_may_be_a_mistake_is_warned_of(method: type[Algorithm], message: str) -> None:
     with pytest.warns(UserWarning, match=message):
         tried(method)
+
+
+def test_what_no_checkpoint_can_hold_is_returned() -> None:
+    assert str(tried(KeepsAFunction)).startswith(
+        "KeepsAFunction: a checkpoint cannot hold state.scale, of type function"
+    )
 
 
 @pytest.mark.parametrize(

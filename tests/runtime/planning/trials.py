@@ -26,7 +26,7 @@ class Right(Algorithm):
         return loss
 
 
-def tried(method: type[Algorithm], *, is_optimizer_given: bool = True, **options: Any) -> None:
+def tried(method: type[Algorithm], *, is_optimizer_given: bool = True, **options: Any) -> str | None:
     ring = graph("ring-8")
     local = TorchOptimizerFactory(torch.optim.SGD, {"lr": 0.1, **options})
 
@@ -34,4 +34,4 @@ def tried(method: type[Algorithm], *, is_optimizer_given: bool = True, **options
         return Peer(node, NODES, partial(ring.row, node), LAYOUT)
 
     check_declarations(method)
-    try_method(method(local=local).for_topology(ring), peer, NODES, torch.zeros(6), is_optimizer_given)
+    return try_method(method(local=local).for_topology(ring), peer, NODES, torch.zeros(6), is_optimizer_given)

@@ -4,6 +4,7 @@
 user's optimizer.
 """
 
+import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -12,7 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from decentral.errors import DecentralError
+from decentral.errors import DecentralError, find_stack_level
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
@@ -46,7 +47,10 @@ def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
         with_sgd = replace(method, local=TorchOptimizerFactory(torch.optim.SGD, {"lr": local.first_rate}))
         is_large = plan.nodes * len(flat.x) > MAX_NUMBERS
         _check_computations(with_sgd, build_trial(*small_model) if is_large else build_trial(flat.x, flat.layout))
-        replace(plan, algorithm=with_sgd).try_method(flat.x, flat.layout, is_optimizer_given=True)
+        if unsaveable := replace(plan, algorithm=with_sgd).try_method(flat.x, flat.layout, is_optimizer_given=True):
+            # No refusal, since the script may never save.
+            text = f"{unsaveable}; so its runs can be neither checkpointed nor resumed"
+            warnings.warn(text, stacklevel=find_stack_level())
     if len(local.list_rates()) == 1 and not local.needs_closure:
         return
     trial = build_trial(*small_model)

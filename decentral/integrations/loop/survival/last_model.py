@@ -7,16 +7,18 @@ that are too few to stand for the job (a minority) write their model to `MINORIT
 """
 
 import logging
+import os
 from contextlib import nullcontext, suppress
+from itertools import chain, count
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
+from safetensors import SafetensorError
 from torch import Tensor
 
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import ModelAverage
-from decentral.runtime.atomic_write import replace_atomically
+from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.coordination.ending import Fate
 from decentral.runtime.coordination.waits import poll
 from decentral.runtime.events import log_event
@@ -24,6 +26,7 @@ from decentral.runtime.handover import Handover
 from decentral.runtime.launch.world import World
 from decentral.runtime.survival.health import SurvivingHealth
 from decentral.runtime.survival.protocol.notices import describe_return
+from decentral.runtime.tensor_files import read_large_tensors, write_tensors
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_offer import fetch_state, offer_state
 from decentral.runtime.transport.store.errors import StoreError
@@ -117,11 +120,24 @@ class LastModel:
 
 
 def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> None:
-    """Write the weights to `file` atomically, and log a warning in which `what` describes them."""
-    with replace_atomically(file) as temporary:
-        save_file(weights, temporary)
+    """Write the weights to `file` or beside it, and log a warning in which `what` describes them."""
+    file = _choose_file(file, weights)
+    write_tensors(file, weights)
     line = f"node {world.rank} has written {what} to {file.resolve()}"
     log_event(logging.WARNING, "model_rescued", line, node=world.rank)
+
+
+def _choose_file(wanted: Path, weights: dict[str, Tensor]) -> Path:
+    """Return `wanted`, or `NAME-2`, `NAME-3`, ... if it holds something else, such as the model of an earlier job."""
+    numbered = (wanted.with_stem(f"{wanted.stem}-{number}") for number in count(2))
+    return next(file for file in chain([wanted], numbered) if not os.path.lexists(file) or _holds(file, weights))
+
+
+def _holds(file: Path, weights: dict[str, Tensor]) -> bool:
+    """Whether a file has these weights, as when another node with the same disk has written them."""
+    with suppress(OSError, SafetensorError):
+        return is_bitwise_equal(dict(sorted(read_large_tensors(file).items())), dict(sorted(weights.items())))
+    return False
 
 
 def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:

@@ -1,6 +1,7 @@
 """Writes safetensors files atomically, and reads them. Large files are handled without a second copy in memory."""
 
 import os
+import re
 from collections.abc import Mapping
 from hashlib import file_digest, sha256
 from pathlib import Path
@@ -12,6 +13,9 @@ from torch import Tensor
 
 from decentral.runtime import pieces
 from decentral.runtime.atomic_write import replace_atomically, write_atomically
+
+_OS_ERROR = re.compile(r"(?:os error |Os \{ code: )(\d+)")
+"""The system's error number, which safetensors gives only in the text of its errors."""
 
 
 def is_large(tensors: Mapping[str, Tensor]) -> bool:
@@ -35,7 +39,10 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
         try:
             save_file(disjoint, temporary, metadata)
         except SafetensorError as error:
-            raise OSError(None, str(error), str(path)) from error
+            number = _OS_ERROR.search(str(error))
+            if number is None:
+                raise
+            raise OSError(int(number[1]), os.strerror(int(number[1]))) from error
         temporary.chmod(mode)
         with temporary.open("rb") as file:
             os.fsync(file.fileno())

@@ -1,0 +1,128 @@
+"""Private runs on a table. One with `epsilon` trained without a guarantee, and exported a patient's rare diagnosis."""
+
+import json
+import random
+import re
+import secrets
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import decentral as package
+from decentral.algorithms.private import clipped_sum
+from decentral.data import site_data
+from decentral.errors import ConfigError
+from tests.cli.conftest import Command
+from tests.experiment.checkpoint.runs import Place
+
+RARE = "rare-disease-of-one-patient"
+PRIVATE = """\
+nodes: 2
+rounds: 2
+data: {name: patients.csv, test: public.csv, standardize_by: test}
+model: linear
+algorithm: {name: dp-sgd, epsilon: 1}
+checkpoint: {every: 1}
+"""
+
+
+def write_table(path: Path, rows: int, first: str = "") -> None:
+    """Write patients who are ill if their income is low, after a row `first`."""
+    draw = random.Random(rows)
+    incomes = [draw.gauss(50_000, 9_000) for _ in range(rows)]
+    lines = [f"{income},{draw.choice(['flu', 'cold'])},{'ill' if income < 50_000 else 'well'}" for income in incomes]
+    path.write_text("\n".join(["income,diagnosis,label", *filter(None, [first]), *lines]) + "\n")
+
+
+@pytest.fixture(autouse=True)
+def _tables(tmp_path: Path) -> None:
+    (tmp_path / "e.yaml").write_text(PRIVATE)
+    write_table(tmp_path / "patients.csv", 400, f"987654,{RARE},ill")
+    write_table(tmp_path / "public.csv", 40)
+
+
+def read_files(run: Path) -> dict[str, Any]:
+    """Return the content of each file of a run, without times and the digests that follow from them."""
+
+    def drop_times(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        return {key: value for key, value in pairs if not re.search("second|_s$|^started$|^sha256$|^bytes$", key)}
+
+    contents: dict[str, Any] = {}
+    for file in filter(Path.is_file, run.rglob("*")):
+        texts = {".json": [file.read_bytes()], ".jsonl": file.read_bytes().splitlines()}.get(file.suffix)
+        documents = texts and [json.loads(text, object_pairs_hook=drop_times) for text in texts]
+        contents[str(file.relative_to(run))] = documents or file.read_bytes()
+    return contents
+
+
+def test_a_row_reaches_the_files_only_through_the_noisy_sums(
+    decentral: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(secrets, "token_bytes", bytes)
+    monkeypatch.setattr(clipped_sum, "_sum_clipped", lambda terms, _: torch.zeros_like(terms[0]))
+    runs = []
+    for name, first in {"a": f"987654,{RARE},ill", "b": "123,flu,well"}.items():
+        write_table(tmp_path / "patients.csv", 400, first)
+        assert decentral("simulate", "e.yaml", "--out", "run").code == 0
+        runs.append(read_files((tmp_path / "run").rename(tmp_path / name)))
+    assert runs[0] == runs[1]
+
+
+def test_the_exported_model_predicts_and_has_no_rare_category(decentral: Command, tmp_path: Path) -> None:
+    settings = ["-s", "rounds=20", "-s", "batch_size=200", "-s", "algorithm.epsilon=8", "-s", "checkpoint={}"]
+    method = decentral("simulate", "e.yaml", *settings, "--out", "run", "--json").json["methods"][0]
+    assert 7.9 < method["privacy"]["epsilon"] <= 8
+    assert decentral("export", "run").err == ""
+    assert RARE.encode() not in (tmp_path / "model.safetensors").read_bytes()
+    rows = [{"income": income, "diagnosis": "flu"} for income in (10_000, 90_000)]
+    assert package.RunResult("run").predict(rows).tolist() == ["ill", "well"]
+
+
+def test_what_would_leak_is_refused(decentral: Command, tmp_path: Path) -> None:
+    write_table(tmp_path / "other.csv", 400, "1,flu,dead")
+    refusals = {
+        ("simulate", "-s", "data=./patients.csv"): "set data.standardize_by: test",
+        ("simulate", "-s", "data.test=null"): "give that file as `test`",
+        ("simulate", "-s", "data.name=other.csv"): "add a row of each class to public.csv",
+        ("speedup", "--simulated", "-s", "seeds=[0, 1]"): "give one seed",
+        ("speedup", "--simulated", "-s", "baselines=[{algorithm: allreduce}]"): "set baselines: []",
+        ("speedup", "--simulated", "--tune", "-s", "tune={lr: [0.1, 1]}"): "omit --tune",
+        ("sweep", "--simulated", "-s", "sweep={rounds: [1, 2]}"): "`sweep` adds runs",
+    }
+    for (command, *arguments), remedy in refusals.items():
+        result = decentral(command, "e.yaml", *arguments)
+        assert result.code == 2
+        assert remedy in result.err.splitlines()[-1]
+    assert not [*tmp_path.rglob("metrics.jsonl")]
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_a_comparison_has_no_baselines_without_privacy(decentral: Command) -> None:
+    methods = decentral("speedup", "e.yaml", "--simulated", "--json").json["methods"]
+    assert [method["name"] for method in methods] == ["dp-sgd"]
+
+
+def test_a_run_without_a_budget_trains_and_its_export_warns(decentral: Command) -> None:
+    settings = ["-s", "data=./patients.csv", "-s", "algorithm={name: dp-sgd, noise: 1}"]
+    assert "epsilon not claimed" in decentral("simulate", "e.yaml", *settings, "--out", "run").out
+    assert "the exported file is not private" in decentral("export", "run").line
+
+
+def test_sites_are_refused_before_they_send_a_sum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site_data.Sites, "load_own", lambda *_: pytest.fail("the sites have talked"))
+    data = {"name": "patients.csv", "local": True}
+    place = Place(tmp_path, data=data, partition=None, algorithm={"name": "dp-sgd", "epsilon": 1})
+    with pytest.raises(ConfigError, match="sites send each other exact sums"):
+        place.on_ranks("run")
+
+
+def test_sites_send_no_diagnostics_unless_asked(decentral: Command, tmp_path: Path) -> None:
+    for node in range(2):
+        write_table(tmp_path / f"site-{node}.csv", 50 + node)
+    settings = ["-s", "data=./site-{node}.csv", "-s", "algorithm=allreduce", "-s", "baselines=[]"]
+    for run, more in {"default": [], "asked": ["-s", "diagnostics=[gradients, predictions]"]}.items():
+        assert decentral("simulate", "e.yaml", *settings, *more, "--out", run).code == 0
+        row = json.loads((tmp_path / run / "metrics.jsonl").read_text().splitlines()[-1])
+        assert [row[key] is not None for key in ("heterogeneity", "disagreement")] == [run == "asked"] * 2
