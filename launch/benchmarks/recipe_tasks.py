@@ -58,6 +58,7 @@ SORTED_CNN = CNN | {"partition": {"name": "shards", "per_node": 1}}
 
 BAGS = {"data": f"{DATA}:load_bags_of_words"}
 RAW_TABLE = {"data": f"{DATA}:load_raw_table", "model": {"name": "mlp", "hidden": [1024]}}
+RAW_TABLE |= {"test_may_have": ["training-samples"]}
 
 MINILM = CLIPPING | {"data": f"{DATA}:load_definitions", "model": f"{MODELS}:ShortMiniLM"}
 TOKENS = CLIPPING | {"data": f"{DATA}:load_tokens"}

@@ -164,7 +164,7 @@ def test_a_users_own_data_and_model(decentral: Command, small: Path) -> None:
         "def load(samples: int):\n"
         "    x = torch.randn(samples, 5, generator=torch.Generator().manual_seed(0))\n"
         "    y = (x.sum(1) > 0).long()\n"
-        "    return x, y, x[:50], y[:50]\n\n"
+        "    return x, y, 2 * x[:50], y[:50]\n\n"
         "def build():\n    return nn.Linear(5, 2)\n"
     )
     overrides = ("-s", "data={name: my_task:load, samples: 200}", "-s", "model=my_task:build")

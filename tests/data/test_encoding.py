@@ -207,3 +207,13 @@ def test_the_folder_of_a_comparison_leads_to_its_runs(tmp_path, decentral):  # n
     (run / "config.json").write_text("{}")
     for message in (decentral("export", "both").line, fault(api.load_encoding, "both")):
         assert message.endswith("give one of its runs, such as both/00-dsgd-ring/seed-0")
+
+
+@ignore(COLUMNS)
+def test_new_rows_with_a_number_that_can_be_read_in_two_ways_are_refused(tmp_path):
+    TABLE[["age", "label"]].to_csv(tmp_path / "table.csv", index=False)
+    (tmp_path / "new.csv").write_text('age,label\n"1,234",x\n')
+    encoding = load_recorded(tmp_path, "table.csv").encoding
+    for rows in (tmp_path / "new.csv", {"age": "1,234"}):
+        assert "write 1234 or 1,2340" in fault(encoding.encode, rows)
+    assert torch.equal(encoding.encode({"age": "1,2340"}), encoding.encode({"age": 1.234}))

@@ -133,3 +133,13 @@ def test_a_missing_package_is_named(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "PIL", None)
     with pytest.raises(MissingEnvironmentError, match=r"pip install 'decentral\[data\]'"):
         load_pictures([Picture("a picture", tmp_path / "file")], 1, None)
+
+
+def test_folders_whose_names_differ_only_in_a_period(tmp_path):
+    write_classes(tmp_path / "flowers")
+    for number in range(2):
+        save(tmp_path / "flowers" / "Rose." / f"{number}.png")
+    assert "found 'Rose.' and 'rose' in the names of its folders" in fault(load, tmp_path, "./flowers")
+    assert load(tmp_path, {"name": "./flowers", "spellings": "keep"}).classes == 3
+    merged = load(tmp_path, {"name": "./flowers", "spellings": "merge"})
+    assert torch.cat([merged.train_targets, merged.test_targets]).bincount().tolist() == [6, 4]

@@ -141,3 +141,12 @@ def test_arrays_get_the_scales_of_one_file(tmp_path: Path, shape: tuple[int, ...
         np.savez(tmp_path / f"{site}.npz", x_train=images[part], y_train=labels[part], **tested)
     whole = load_data(TableFile(name="all.npz"), 3, 0, tmp_path, torch.float64)
     torch.testing.assert_close(open_sites(tmp_path, name="{node}.npz").load_all().train_inputs, whole.train_inputs)
+
+
+def test_a_class_that_one_site_spells_in_two_ways(tmp_path: Path) -> None:
+    sites = draw_sites()
+    sites[1][0]["label"] = "ILL"
+    write_sites(tmp_path, sites)
+    with pytest.raises(ConfigError, match="found 'ILL' and 'ill' in column 'label'; set `spellings: merge`"):
+        open_sites(tmp_path).load_all()
+    assert open_sites(tmp_path, spellings="merge").load_all().class_names == ["ill", "odd", "well"]

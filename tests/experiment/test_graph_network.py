@@ -57,7 +57,7 @@ def test_one_key_binds_the_all_reduce_to_the_bridge_and_a_file_without_it_keeps_
             decentral.simulate(list_bridge(bridge, **clock), algorithm="allreduce", out=out).evaluations[-1].seconds / 4
         )
 
-    assert [time_step([1, 4]), time_step([2, 3])] == pytest.approx([0.030, 0.136], abs=1e-3)
+    assert [time_step([1, 4]), time_step([2, 3])] == pytest.approx([0.030, 0.146], abs=1e-3)
     routed_s = [time_step(bridge, network="graph") for bridge in ([1, 4], [2, 3])]
     assert routed_s[0] == pytest.approx(routed_s[1])
     assert MODEL_BITS / 1e6 < routed_s[0] < 0.02 + 1.05 * MODEL_BITS / 1e6
@@ -73,7 +73,7 @@ def test_one_key_binds_the_all_reduce_to_the_bridge_and_a_file_without_it_keeps_
         ({"latencies": "7ms", "network": "graph"}, True, (1e6, 0.007)),
         ({"links": [{"between": [4, 1], "rate_bit_s": 5}], "network": "graph"}, True, (5, 0.02)),
         ({"links": [{"between": [4, 1], "latency_s": 1}], "network": "graph"}, True, (1e6, 1)),
-        ({"links": [{"between": [4, 1], "rate_bit_s": 5}]}, False, (5, 0)),
+        ({"links": [{"between": [4, 1], "rate_bit_s": 5}]}, False, (5, 0.001)),
         ({"network": "complete", "latency_s": "3ms"}, True, (1e9, 0.003)),
     ],
 )
@@ -130,7 +130,7 @@ def test_the_network_of_a_directed_or_changing_graph_has_all_its_links(name: str
 
 
 def test_the_clock_has_every_key_of_an_emulated_network() -> None:
-    assert {*Network.model_fields} == {*LINK_KEYS, "network"} <= {*Clock.model_fields}
+    assert {*Network.model_fields} == {*LINK_KEYS, "network", "decimal"} <= {*Clock.model_fields}
 
 
 @for_each_row(
@@ -170,7 +170,6 @@ def test_a_script_must_name_the_graph_of_its_emulated_network(tmp_path: Path) ->
     [
         ({"clock": {"rate_bit_s": 1e7}}, "`clock.network: graph` makes that graph the network"),
         ({"clock": None}, "give `clock.gradient_s`"),
-        ({"topology": {"name": "edges", "edges": [*TRIANGLES, [1, 4, {"rate": 1}]]}}, "topology.bandwidth.default"),
     ],
 )
 def test_bandwidths_that_set_no_times_get_a_notice(settings: dict[str, Any], notice: str) -> None:
@@ -209,11 +208,11 @@ def compare(experiment: dict[str, Any], out: Path) -> tuple[Any, dict[str, Any],
 def test_a_comparison_names_the_baselines_that_leave_the_graph_and_the_key(tmp_path: Path) -> None:
     comparison, document, page = compare(list_bridge([1, 4]), tmp_path)
     assert list_network_lines(comparison) == [
-        "virtual links: all pairs, 1 to 100 Mbit/s, 0 to 1 ms one way",
+        "virtual links: all pairs, 1 to 100 Mbit/s, 1 ms one way",
         "allreduce uses pairs that barbell lacks; `clock.network: graph` routes all traffic over its edges.",
     ]
     assert [method["pairs"] for method in document["methods"]] == ["edges", "other pairs"]
-    assert {"between": [1, 4], "rate_bit_s": 1e6, "latency_s": 0} in document["links"]["edges"]
+    assert {"between": [1, 4], "rate_bit_s": 1e6, "latency_s": 0.001} in document["links"]["edges"]
     for text in ("<code>clock.network: graph</code>", "on pairs that barbell lacks", "1 Mbit/s (1)", "100 Mbit/s (6)"):
         assert text in page
 

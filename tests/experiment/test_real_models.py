@@ -24,6 +24,7 @@ pytestmark = ignore(TARGETS)
 PROSE = load_pydoc_topics()["assignment"][:4000]
 SETTINGS = {"nodes": 2, "rounds": 12, "evaluate_every": 6, "batch_size": 4, "algorithm": "dsgd", "topology": "ring"}
 SETTINGS |= {"optimizer": {"name": "adamw", "lr": 0.02}, "diagnostics": [], "data": "./corpus.txt", "model": "gru"}
+SETTINGS |= {"test_may_have": ["training-samples"]}  # the few samples of `load_masked` serve as both
 TOKENS = (torch.randint(30, (40, 1), generator=torch.Generator().manual_seed(0)) + torch.arange(9)) % 30
 
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -251,3 +252,13 @@ def test_an_unsplit_segment_counts_as_the_frames_it_becomes(part: Part) -> None:
     offload = struct.pack("=BBHHHH", 1, 1, 52, 1448, 20, 16)
     assert part("router").wire_bytes(offload + bytes(52 + 4344)) == 3 * 1514
     assert part("router").wire_bytes(bytes(10) + bytes(100)) == 114
+
+
+def test_a_file_of_bandwidths_must_have_every_link(part: Part, tmp_path: Path) -> None:
+    """A link that the file lacked had no limit."""
+    file = tmp_path / "links.csv"
+    file.write_text("from,to,Mbit/s\n0,1,5\n1,2,6\n")
+    with pytest.raises(part("faults").LabError, match="no value for the link between the hosts 0 and 2; add one"):
+        part("link").matrix("--rate", str(file), 3)
+    file.write_text(f"{file.read_text()}0,2,inf\n")
+    assert part("link").matrix("--rate", str(file), 3)[0] == [None, 5e6, None]

@@ -30,7 +30,7 @@ def experiment(tmp_path: Path) -> dict[str, Any]:
         "batch_size": 4,
         "dtype": "float64",
         "diagnostics": ["objective"],
-        "data": {"name": "libsvm", "file": str(tmp_path / "samples")},
+        "data": {"name": "libsvm", "file": str(tmp_path / "samples"), "test_fraction": 0},
         "model": "logistic",
         "optimizer": {"lr": 0.5, "weight_decay": DECAY, "schedule": {"name": "inverse", "offset": 3}},
         "algorithm": "dsgd",

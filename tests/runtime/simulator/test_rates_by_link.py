@@ -29,7 +29,7 @@ def test_each_direction_has_its_cell_and_empty_ones_the_clocks_value():
     rates, latencies = [[None, 8e3, None], [4e3, None, None], [None] * 3], [[None, "1s", None], *[[None] * 3] * 2]
     links = [{"between": [1, 2], "latency_s": 7}]
     time = build_time(3, rates=rates, latencies=latencies, rate_bit_s=1e3, latency_s=0.5, links=links)
-    assert send(time, (0, 1), (1, 0), (0, 2), (2, 1)) == [2, 3, 8.5, 7]
+    assert send(time, (0, 1), (1, 0), (0, 2), (2, 1)) == [2, 3, 8.5, 15]
 
 
 @pytest.mark.parametrize("rates", [[80, 8e3, 8e3], [[8e3, 80, 80], [80, 8e3, None], [80, None, 8e3]]])
