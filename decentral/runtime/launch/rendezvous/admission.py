@@ -10,8 +10,8 @@ torchrun or the script has a store at MASTER_PORT, through which node 0 then pas
 `survive`, `admit` compares experiment and release once the processes have met.
 
 The name of the job's part is drawn anew for each store, but the salt of its signature lies in the store unsigned. So
-whoever has read an earlier job with the same secret can write that job's salt, name and values again; `attempts.py`
-makes that useless.
+whoever has read an earlier job with the same secret can write that job's salt, name and values again. Under torchrun,
+and with the user's own secret, `attempts.py` makes that useless.
 """
 
 import json
