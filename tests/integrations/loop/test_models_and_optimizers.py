@@ -143,16 +143,14 @@ def test_a_second_stage_starts_from_the_average_and_trains_more(way: str) -> Non
     torch.testing.assert_close(end, other_end, rtol=0, atol=3e-3)
 
 
-def test_another_optimizer_of_unfrozen_parameters_is_told() -> None:
+def test_another_optimizer_of_unfrozen_parameters_is_refused() -> None:
     def work(session: Session) -> None:
         (model := mlp())[0].requires_grad_(False)
         optimizer = session.wrap(model, SGD(model[2].parameters()))[1]
         train(model, optimizer, seed=session.world.rank)
         train(model.requires_grad_(), optimizer, SGD(model[0].parameters()), seed=session.world.rank)
 
-    with pytest.warns(
-        UserWarning, match="trains 2 parameters that were added or unfrozen after decentral.wrap, such as 0.weight"
-    ):
+    with pytest.raises(ConfigError, match=r"each would train its own: 0\.weight, 0\.bias"):
         in_sessions(work, 2)
 
 

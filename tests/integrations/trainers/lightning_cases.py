@@ -197,8 +197,8 @@ class Thawing(Regression):
 
 
 def names_what_no_configured_optimizer_trains() -> None:
-    with pytest.warns(UserWarning, match=r"another optimizer, SGD, trains 2 .* such as layers\.0\.weight"):
-        fit(Thawing(), "dsgd", limit_val_batches=0)  # which would assert equal models
+    with pytest.raises(decentral.ConfigError, match=r"another optimizer, SGD, .*: layers\.0\.weight"):
+        fit(Thawing(), "dsgd", limit_val_batches=0)
 
 
 def finds_a_learning_rate() -> None:

@@ -12,7 +12,8 @@ These only warn or refuse:
 
 first_gradient.py     a first step without a gradient, or with the same samples at two nodes
 common_values.py      learning rates, buffers or numbers of steps that differ between nodes
-first_backward.py     gradients without any step
+unused_gradients.py   many gradients without any step
+first_backward.py     a few gradients without any step
 batch_sizes.py        batches of very different sizes
 script_collectives.py a collective of the script that cannot complete
 step_guard.py         steps of other optimizers on a wrapped model

@@ -185,23 +185,23 @@ class NewStart:
         if self._is_first or self._load is Load.NOTHING:
             return
         if self.replica.works_on_request:
-            self._ignore_load_within_loop()
+            self._refuse_load_within_loop()
         elif self.replica.is_asynchronous:  # agree before the round sends the loaded weights
             self._agree_on_restart()
 
-    def _ignore_load_within_loop(self) -> None:
-        """Forget a load within `optimizer.steps`, and warn that the next token or job replaces the weights."""
+    def _refuse_load_within_loop(self) -> None:
+        """Raise ConfigError if other weights were loaded within `optimizer.steps`; forget a load of the same ones."""
         if not self.is_in_loop():
             return
-        if self._is_stale:
-            warnings.warn(
-                f"node {self.world.rank} has loaded weights within `optimizer.steps`, where the next token or job "
-                "replaces them; load them between two loops",
-                stacklevel=find_stack_level(),
-            )
+        is_stale = self._is_stale
         self._load = Load.NOTHING
         self._weights = None
         self._is_stale = False
+        if is_stale:
+            raise ConfigError(
+                f"found weights that node {self.world.rank} has loaded within `optimizer.steps`, where the next token "
+                "or job would replace them; load them between two loops"
+            )
 
     def before_gradient(self) -> None:
         """Note the weights with which a round awaits its gradient."""

@@ -2,11 +2,10 @@
 
 import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
-from torch.utils.hooks import RemovableHandle
 
 from decentral.errors import find_stack_level
 from decentral.integrations.loop.arguments.data_parallel import check_not_private, check_not_within_ddp
@@ -17,12 +16,17 @@ from decentral.integrations.loop.watch.batch_sizes import BatchSizeCheck
 from decentral.integrations.loop.watch.first_backward import FirstBackward
 from decentral.integrations.loop.watch.lone_parameters import LoneParameters
 from decentral.integrations.loop.watch.step_guard import StepGuard
+from decentral.integrations.loop.watch.unused_gradients import UnusedGradients
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.interface.optimizer_state import match_state_strides
 from decentral.patches.backward_pass import is_in_backward, will_be_recomputed
 from decentral.patches.checkpoint_callers import is_creating_optimizer_state
 from decentral.patches.module_hooks import ModuleHooks, NoSync, add_join_refusal
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
+
+
+class _Removable(Protocol):
+    def remove(self) -> None: ...
 
 
 class ScriptHooks:
@@ -59,7 +63,7 @@ class ScriptHooks:
         add_join_refusal(model.module)
         self._first_backward = FirstBackward(model.parameters)
         inner = find_base_optimizer(optimizer.inner)
-        self._handles: list[BatchSizeCheck | ModuleHooks | FirstBackward | StepGuard | RemovableHandle] = [
+        self._handles: list[_Removable] = [
             self._first_backward,
             optimizer.register_step_pre_hook(self._on_step),
             *(ModuleHooks(owner, self._on_forward, self._on_save, self._on_load) for owner in model.owners),
@@ -70,6 +74,8 @@ class ScriptHooks:
         ]
         if self._has_neighbors and not replica.is_plain:
             self._handles.insert(0, BatchSizeCheck(watcher))
+        if self._has_neighbors and model.parameters:
+            self._handles.insert(0, UnusedGradients(model.module, model.parameters[-1]))
 
     def remove(self) -> None:
         """Remove the hooks."""

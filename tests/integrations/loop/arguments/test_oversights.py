@@ -89,13 +89,13 @@ def test_other_hyperparameters_on_one_node() -> None:
 
 def test_schedules_and_steps_that_part() -> None:
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> None:
-        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9 - world.rank / 10)
         for number, (inputs, _) in enumerate(batches(seed=world.rank)):
             if world.rank == 1 and number == 5:
                 break
             model(inputs).mean().backward()
             optimizer.step()
-            scheduler.step(-number * world.rank)
+            scheduler.step()
         on_own = session.find_wrapped(model)
         with on_own.use_average(1.0):
             pass
@@ -135,20 +135,54 @@ def test_the_script_is_checked_also_if_no_forward_pass_begins_a_round(loop: Loop
     told_on_ranks(mark_as_opacus_does, algorithm="allreduce")
 
 
-@pytest.mark.parametrize("has_optimizer", [False, True])
-def test_a_layer_that_is_added_in_training(has_optimizer: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_layer_that_is_added_in_training(monkeypatch: pytest.MonkeyPatch) -> None:
     def loop(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
         in_steps(world, session, model, optimizer)
         model.append(nn.PReLU())
         in_steps(world, session, model, optimizer)
-        if has_optimizer:
-            SGD(model[3].parameters()).step()
         in_steps(world, session, model, optimizer)
+        with pytest.raises(ConfigError, match=r"another optimizer, SGD, .*: 3.weight; wrap that optimizer too"):
+            SGD(model[3].parameters()).step()
 
     monkeypatch.setattr("decentral.integrations.loop.watch.lone_parameters.LOOK_STEPS", 4)
     (told,) = set(told_on_ranks(loop))
-    assert "3.weight" in told
-    assert told.startswith("another optimizer, SGD, trains 1" if has_optimizer else "nodes do not exchange 1")
+    assert told.startswith("nodes do not exchange 1")
+    assert told.endswith("3.weight")
+
+
+def test_a_head_that_is_marked_as_each_nodes_own_may_have_its_own_optimizer() -> None:
+    def mark(model: Any, _: int) -> Optimizer:
+        model._ddp_params_and_buffers_to_ignore = ["2.weight", "2.bias"]
+        return SGD(model[0].parameters(), lr=0.1)
+
+    def loop(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
+        in_steps(world, session, model, optimizer)
+        SGD(model[2].parameters()).step()
+
+    assert told_on_ranks(loop, mark) == []
+
+
+@pytest.mark.filterwarnings("ignore:the model was run in training")
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_a_loop_that_never_steps_is_refused_early(set_to_none: bool) -> None:
+    """It used to train each node alone to the end, and to warn at the exit."""
+
+    def loop(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
+        def backpropagate(count: int, *, clears: bool) -> None:
+            for _ in range(count):
+                if clears:
+                    model.zero_grad(set_to_none)
+                model(inputs).mean().backward()
+
+        inputs = next(batches(seed=world.rank))[0]
+        backpropagate(40, clears=False)
+        model.eval()
+        backpropagate(40, clears=True)
+        model.train()
+        with pytest.raises(ConfigError, match=r"found 16 gradients that were cleared without optimizer.step\(\)"):
+            backpropagate(17, clears=True)
+
+    told_on_ranks(loop)
 
 
 @pytest.mark.parametrize("is_seen", [False, True])
