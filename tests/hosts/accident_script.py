@@ -115,7 +115,7 @@ if "ONE_LOOP" in os.environ:
 else:
     for epoch in range(EPOCHS):
         has_trained = False
-        for step in optimizer.steps(STEPS, start=start, scheduler=scheduler):
+        for step in optimizer.steps(STEPS, start=start, epoch=epoch, scheduler=scheduler):
             train(step)
             has_trained = True
         if has_trained:

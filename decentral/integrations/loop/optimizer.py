@@ -1,7 +1,6 @@
 """The optimizer that a wrapped training loop steps: a torch optimizer whose `step` runs a round of the algorithm."""
 
 from collections.abc import Callable, Iterable, Iterator
-from numbers import Integral
 from typing import Any
 
 import torch
@@ -15,6 +14,7 @@ from decentral.integrations.loop.optimizers.closures import RepeatableClosure
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.state.shared_state import check_shareable
 from decentral.integrations.loop.steps.periodic_calls import PeriodicCalls, check_calls, iterate_with_calls
+from decentral.integrations.loop.steps.resumption import Call
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.interface.double_precision import find_widest_dtype
@@ -78,6 +78,7 @@ class GossipOptimizer(Optimizer):
         steps: int | None = None,
         *,
         start: int | None = None,
+        epoch: int | None = None,
         seconds: float | None = None,
         scheduler: LRScheduler | None = None,
         every: PeriodicCalls | None = None,
@@ -91,13 +92,16 @@ class GossipOptimizer(Optimizer):
         Call `step()` once per iteration. If an iteration skips it, for example after a bad minibatch, the node still
         communicates in that step, but contributes no gradient.
 
-        Consecutive loops continue the count: a second `steps(100)` yields 100 to 199. Completed steps are skipped after
-        `decentral.load_state_dict` and when a restarted script rejoins, so a script can always run from the top.
+        Consecutive loops continue the count: a second `steps(100)` yields 100 to 199. After
+        `decentral.load_state_dict`, a script's only loop takes its remaining steps. A script with one loop per epoch
+        must pass `epoch` to resume.
 
         Args:
             steps: the number of steps that the job takes.
             start: the number of completed steps, for a script that has loaded its own checkpoint. The first loop is
                 then like `range(start, steps)`. If ranks pass different values, all resume from the newest checkpoint.
+            epoch: the index of this loop's epoch, starting at 0. A resumed script may then begin at any epoch:
+                completed steps are skipped, and all others are taken.
             seconds: the duration of the loop, in place of `steps`.
             scheduler: a learning-rate scheduler to keep at the job's step, whether or not the loop steps it.
             every: callbacks that evaluate, log or save, keyed by their period in job steps. At step 0 and after each
@@ -105,8 +109,8 @@ class GossipOptimizer(Optimizer):
                 each other there, so a callback may use `decentral.evaluate_averaged` and `decentral.state_dict`.
 
         Raises:
-            ConfigError: if not exactly one of `steps` and `seconds` is given, `every` is combined with `seconds`, or
-                `start` would skip steps after training has begun.
+            ConfigError: if not exactly one of `steps` and `seconds` is given, `every` is combined with `seconds`,
+                `start` would skip steps after training has begun, or it is unknown which steps a resumed loop means.
 
         Example:
             >>> for step in optimizer.steps(1000, scheduler=scheduler, every={100: evaluate}):
@@ -114,15 +118,14 @@ class GossipOptimizer(Optimizer):
             ...     compute_loss(model, next(batches)).backward()
             ...     optimizer.step()
         """
-        self.loop.check_arguments(steps, seconds, start, scheduler)
-        steps = None if steps is None else int(steps)
-        start = None if start is None else int(start)
+        self.loop.check_arguments(steps, seconds, start, epoch, scheduler)
+        call = Call(_to_int(steps), seconds, _to_int(start), _to_int(epoch))
         if every is None:
-            return self.loop.iterate(steps, seconds, start, scheduler, [self, self.inner])
+            return self.loop.iterate(call, scheduler, [self, self.inner])
         check_calls(every)
         if steps is None:
             raise ConfigError("found `every` with `seconds`; give a number of steps, or evaluate between timed loops")
-        return iterate_with_calls(self.loop, every, steps, start, scheduler, [self, self.inner])
+        return iterate_with_calls(self.loop, every, call, scheduler, [self, self.inner])
 
     def epoch(self, loader: Iterable[Any], epoch: int, *, scheduler: LRScheduler | None = None) -> Iterator[Any]:
         """Iterate over this rank's batches of one epoch, in place of a loop of `steps`.
@@ -132,7 +135,7 @@ class GossipOptimizer(Optimizer):
         is read once. Call `step()` after each batch, or after several.
 
         The position in the data is saved in `decentral.state_dict`, and is also restored when a restarted script
-        rejoins. Completed batches and epochs are skipped, so a script can always run from the top.
+        rejoins. Completed batches and epochs are skipped, so a script can resume at its saved epoch or at epoch 0.
 
         Args:
             loader: a `DataLoader` or another iterable. `set_epoch` is called on the loader, its sampler or its data
@@ -149,9 +152,9 @@ class GossipOptimizer(Optimizer):
             ...         model(batch).sum().backward()
             ...         optimizer.step()
         """
-        self.loop.check_arguments(0, None, None, scheduler)
-        if not isinstance(epoch, Integral) or int(epoch) < 0:
-            raise ConfigError(f"found epoch={epoch!r}; required: the number of the epoch, 0 or more")
+        self.loop.check_arguments(0, None, None, epoch, scheduler)
+        if epoch is None:
+            raise ConfigError("found epoch=None; required: the number of the epoch, 0 or more")
         self.epochs.feed.attach(loader)
         return self.epochs.iterate(int(epoch), scheduler, [self, self.inner])
 
@@ -288,3 +291,8 @@ class GossipOptimizer(Optimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         raise TypeError("a wrapped optimizer holds connections and cannot be copied or pickled; save its state_dict()")
+
+
+def _to_int(number: int | None) -> int | None:
+    """Convert an integer of NumPy, which could be neither saved as a plain value nor sent as JSON."""
+    return None if number is None else int(number)

@@ -137,7 +137,7 @@ class WrappedModel:
         job_step = {"job_step": self.optimizer.loop.job_step} if self.replica.is_asynchronous else {}
         position = self.optimizer.epochs.feed.state_dict()
         data = {} if position is None else {"data": position}
-        return self.saver.save() | job_step | data | self.optimizer.loop.newest_state.name_job()
+        return self.saver.save() | job_step | data | self.optimizer.loop.describe_place()
 
     def _saves_alone(self) -> bool:
         """Return whether to save while an asynchronous run goes on, since the other ranks do not join in this save."""
@@ -180,8 +180,7 @@ class WrappedModel:
         self._drain("decentral.load_state_dict")
         self.optimizer.loop.finish_left_loop(moves_schedulers=False)  # the script loads their states too
         self.saver.load(saved)
-        self.optimizer.loop.job_step = saved.get("job_step", self.replica.round)
-        self.optimizer.loop.newest_state.see_load(self.optimizer.loop.job_step, saved)
+        self.optimizer.loop.see_load(saved)
         self.optimizer.epochs.load_position(saved.get("data"))
         self.hooks.see_state_loaded()
 

@@ -45,7 +45,7 @@ def train(rank: "ScriptRank", model: Model) -> None:
         optimizer.load_state_dict(checkpoint.optimizer)
         decentral.load_state_dict(optimizer, checkpoint.algorithm)
     for loop in range(LOOPS):
-        for _ in optimizer.steps(LOOP_STEPS):
+        for _ in optimizer.steps(LOOP_STEPS, epoch=loop):
             optimizer.zero_grad()
             model(inputs).backward()
             rank.enter("step")

@@ -67,8 +67,8 @@ class Script:
         self.wrapped = session.find_wrapped(self.model)
         self.parts: list[Any] = [self.model, self.optimizer, self.scheduler, self.wrapped]
 
-    def train(self, steps: int) -> None:
-        for _ in self.optimizer.steps(steps, scheduler=self.scheduler):
+    def train(self, steps: int, start: int | None = None) -> None:
+        for _ in self.optimizer.steps(steps, start=start, scheduler=self.scheduler):
             inputs, targets = self.batches.next()
 
             def closure(inputs: Tensor = inputs, targets: Tensor = targets) -> Tensor:

@@ -48,7 +48,9 @@ class Outcome:
     steps: list[int]
 
 
-def run_script(world: World, name: str, have_gone_on: Event, is_back: Event, device: str, dies: bool) -> Outcome:
+def run_script(
+    world: World, name: str, have_gone_on: Event, is_back: Event, device: str, dies: bool, saved_epoch: int | None
+) -> Outcome:
     """Train in epochs, with an evaluation after each, four of them or until the killed rank is back."""
     session = Session(world)
     generator = torch.Generator().manual_seed(world.rank + 10 * world.returns)
@@ -66,8 +68,8 @@ def run_script(world: World, name: str, have_gone_on: Event, is_back: Event, dev
         return loss
 
     try:
-        for epoch in range(1000):
-            for step in optimizer.steps(EPOCH, scheduler=scheduler):
+        for epoch in range(saved_epoch if saved_epoch and world.returns else 0, 1000):
+            for step in optimizer.steps(EPOCH, scheduler=scheduler, epoch=saved_epoch and epoch):
                 if dies and epoch >= 1:
                     raise KilledError
                 inputs = torch.randn(16, 6, generator=generator).to(device)
@@ -101,15 +103,16 @@ def run_script(world: World, name: str, have_gone_on: Event, is_back: Event, dev
     return Outcome(average, model.bias.cpu(), losses, scheduler.get_last_lr()[0], counter.epochs, steps)
 
 
-def check_survival(name: str, device: str, wire: str) -> None:
+def check_survival(name: str, device: str, wire: str, saved_epoch: int | None = None) -> None:
+    """With `saved_epoch`, loops name their epochs, and the restarted script begins at that one."""
     have_gone_on, is_back = Event(), Event()
 
     def work(world: World) -> Outcome | None:
         try:
-            return run_script(world, name, have_gone_on, is_back, device, dies=world.rank == KILLED)
+            return run_script(world, name, have_gone_on, is_back, device, world.rank == KILLED, saved_epoch)
         except KilledError:
             assert have_gone_on.wait(60)
-        return run_script(replace(world, returns=True), name, have_gone_on, is_back, device, dies=False)
+        return run_script(replace(world, returns=True), name, have_gone_on, is_back, device, False, saved_epoch)
 
     first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
     assert len(others) == 2

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.config.registry import METHODS, class_of
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
@@ -55,7 +55,7 @@ def train_with_a_restart(
         for part, state in zip(script.parts, states, strict=True):
             part.load_state_dict(state)
         loaded = flat_parameters(script.model)
-        script.train(1)  # which is skipped
+        script.train(1, start=0)  # which is skipped
         assert torch.equal(flat_parameters(script.model), loaded)
         script.train(settings["rounds"] - 1)
         return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
@@ -64,7 +64,6 @@ def train_with_a_restart(
         return in_sessions(second_job, NODES, wire=WIRE)
 
 
-@pytest.mark.filterwarnings("ignore:.*so the loop is skipped")
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])
 def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> None:
     settings = choose_settings(name)
@@ -86,7 +85,6 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
     assert 0.1 < ours.norm() / theirs.norm() < 5
 
 
-@pytest.mark.filterwarnings("ignore:.*so the loop is skipped")
 @pytest.mark.parametrize("first", range(2))
 def test_ranks_that_saved_different_steps_skip_the_same_loops(first: int) -> None:
     settings = choose_settings("streaming")
@@ -103,15 +101,6 @@ def test_ranks_that_saved_different_steps_skip_the_same_loops(first: int) -> Non
         return script.optimizer.loop.job_step
 
     assert in_sessions(job, NODES, wire=WIRE) == [ROUNDS] * NODES
-
-
-def test_a_notice_names_the_line_of_the_script(session: Session) -> None:
-    model = torch.nn.Linear(2, 2)
-    _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="streaming")
-    optimizer.loop.job_step = SAVED_AT
-    with pytest.warns(Notice, match="must begin with its first epoch") as caught:
-        assert not [*optimizer.steps(SAVED_AT)]
-    assert [each.filename for each in caught] == [__file__]
 
 
 @for_each(name=REFUSALS)

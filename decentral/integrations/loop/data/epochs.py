@@ -79,6 +79,8 @@ class EpochLoop:
         standing = self.standing or self.meet()
         if standing.epoch < epoch:
             standing = self.begin_epoch(epoch)
+        if standing.epoch == epoch:
+            loop.enter_epoch(epoch)
         while standing.epoch == epoch and standing.left and not loop.has_ended:
             # Nodes at their own pace count the mean of their steps, and end by leaving.
             steps = UNKNOWN_LENGTH if self._replica.has_own_pace else standing.left

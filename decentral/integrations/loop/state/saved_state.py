@@ -13,6 +13,7 @@ The saved dict has these keys:
     rank, ranks        only for a node of several ranks: the index of this rank, and how many ranks the node has
     job_step           only for asynchronous methods: the mean number of steps of a node
     data               only after `optimizer.epoch` or `batches`: the node's position in its data (`data/feed.py`)
+    loop               the latest loop of `optimizer.steps`, or None (`steps/resumption.py`); not in 0.5 and earlier
     job                only with `survive`: a random name of the job
     plan               only for a planned topology: the text of the plan's file
     resets             only if the loop has reset parameters: the time of each parameter's last reset (`ResetLog`)

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.steps.resumption import Call
 from decentral.integrations.loop.steps.step_loop import StepLoop
 
 PeriodicCalls = Mapping[int, Callable[[int], object]]
@@ -29,27 +30,23 @@ def check_calls(calls: object) -> None:
 
 
 def iterate_with_calls(
-    loop: StepLoop,
-    calls: PeriodicCalls,
-    steps: int,
-    start: int | None,
-    scheduler: LRScheduler | None,
-    optimizers: list[Optimizer],
+    loop: StepLoop, functions: PeriodicCalls, call: Call, scheduler: LRScheduler | None, optimizers: list[Optimizer]
 ) -> Iterator[int]:
-    """Yield as `StepLoop.iterate` does, and make the calls that are due between its passes."""
+    """Yield as `StepLoop.iterate` does for a number of steps, and call the functions that are due between passes."""
+    assert call.steps is not None
     if loop.is_over:
         return
-    loop.begin_call(start, scheduler, optimizers)
-    span = loop.agree_on_span(steps)
-    steps_done = loop.job_step
-    position = span.start
-    for end in _iterate_ends(span, calls.keys()):
-        yield from loop.iterate_part(end - position, scheduler, optimizers)
-        position = end
-        if (end > steps_done or not steps_done) and loop.is_with_job():
-            for period, call in calls.items():
-                if end % period == 0:
-                    call(end)
+    with loop.enter_call(call, scheduler, optimizers):
+        span = loop.agree_on_span(call.steps)
+        steps_done = loop.job_step
+        position = span.start
+        for end in _iterate_ends(span, functions.keys()):
+            yield from loop.iterate_part(end - position, scheduler, optimizers)
+            position = end
+            if (end > steps_done or not steps_done) and loop.is_with_job():
+                for period, function in functions.items():
+                    if end % period == 0:
+                        function(end)
 
 
 def _iterate_ends(span: range, periods: Collection[int]) -> Iterator[int]:

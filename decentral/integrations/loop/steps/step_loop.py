@@ -2,7 +2,7 @@
 
 The loop has one pass (one run of its body) for each gradient that this node has to compute. A script's loops follow
 each other on the job's steps: two calls of `steps(100)` are steps 0 to 99 and 100 to 199. Steps that are done already,
-as after a load, are skipped, so a script can always run from its top.
+as after a load, are skipped. `Resumption` says where the first loop after a load begins.
 
 With a synchronous method, the job's step is the number of rounds. With an asynchronous method, each node has its own
 pace, and the job's step is the mean of the nodes' steps, which `JobStep` counts. Such a method runs in segments,
@@ -18,11 +18,12 @@ Each wrapped optimizer has one `StepLoop`, and `GossipOptimizer.steps` returns i
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from math import isfinite
 from numbers import Integral, Real
 from time import monotonic
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -32,6 +33,7 @@ from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
+from decentral.integrations.loop.steps.resumption import Call, LoopRecord, Resumption
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
 from decentral.integrations.loop.watch.script_collectives import CollectiveWatch
 from decentral.integrations.loop.watch.watcher import Watcher
@@ -42,6 +44,9 @@ from decentral.runtime.coordination.stop import Stop
 from decentral.runtime.coordination.synchronous_stop import SynchronousStop
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.store.errors import StoreError
+
+CALLS_PER_EPOCH = 10**6
+"""Loop numbers that each epoch has for itself, so that ranks agree on them wherever their scripts have begun."""
 
 
 class StepLoop:
@@ -77,9 +82,11 @@ class StepLoop:
         self._driver = driver
         self._replica = replica
         self._coordination = driver.coordination
+        self._resumption = Resumption(world)
+        self._call: Call | None = None  # the script's call of `optimizer.steps` that is under way
         self._is_stopped = False  # by `decentral stop`
         self._budget = Budget()
-        self._calls = 0  # loops that this process has begun; `_budget.call` is larger if the job is ahead
+        self._calls = 0  # number of this process's latest loop; `_budget.call` is larger if the job is ahead
         self._span: range | None = None  # the steps of the script's whole call, if that is divided into several loops
         self._began = monotonic()
         self._step_count = 0  # `replica.step_count` at the end of the last loop
@@ -96,7 +103,7 @@ class StepLoop:
 
     @property
     def calls(self) -> int:
-        """The number of loops that this process has begun or skipped."""
+        """The number of the latest loop that this process has begun or skipped; 0 before the first."""
         return self._calls
 
     @property
@@ -116,7 +123,7 @@ class StepLoop:
         self._finished_steps = step - (self._replica.step_count - self._step_count)
 
     def skip_to(self, step: int) -> None:
-        """Let the job begin at `step`, even without a loaded state. Earlier loops are skipped without a warning."""
+        """Let the job begin at `step`, even without a loaded state."""
         self._has_warned = True
         if step != self.job_step:
             self._move_to(step)
@@ -137,6 +144,25 @@ class StepLoop:
             )
         self._move_to(step)
         self.newest_state.see_load(step, {})
+
+    def describe_place(self) -> dict[str, Any]:
+        """Return what a saved state needs for `see_load`, besides the job's step."""
+        self._record_call(is_running=True)
+        return self._resumption.state_dict() | self.newest_state.name_job()
+
+    def see_load(self, saved: Mapping[str, Any]) -> None:
+        """Go on from a state of `decentral.state_dict` that the replica has loaded."""
+        self.job_step = saved.get("job_step", self._replica.round)
+        self.newest_state.see_load(self.job_step, saved)
+        if self._call is None:  # a call that is under way keeps its end
+            self._resumption.see_load(self.job_step, saved)
+
+    def _record_call(self, *, is_running: bool) -> None:
+        call = self._call
+        if call is not None and call.steps:
+            first = self._get_span().start
+            epoch = call.epoch if self._calls >= self._budget.call else None  # or the span is that of a later epoch
+            self._resumption.latest = LoopRecord(first, first + call.steps, epoch, is_running)
 
     def agree_on_start(self, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
         """Take the newest checkpoint that any node has loaded. All ranks call this before their first loop."""
@@ -196,7 +222,7 @@ class StepLoop:
         if self._has_left_loop:
             self._update_schedulers()
 
-    def check_arguments(self, steps: object, seconds: object, start: object, scheduler: object) -> None:
+    def check_arguments(self, steps: object, seconds: object, start: object, epoch: object, scheduler: object) -> None:
         """Raise ConfigError unless exactly one budget is given, and all arguments of `optimizer.steps` are valid."""
         is_count = isinstance(steps, Integral) and int(steps) >= 0 and seconds is None
         is_time = steps is None and isinstance(seconds, Real) and isfinite(seconds) and float(seconds) > 0
@@ -207,21 +233,43 @@ class StepLoop:
             )
         if start is not None and not (isinstance(start, Integral) and int(start) >= 0):
             raise ConfigError(f"found start={start!r}; required: the number of completed steps, 0 or more")
+        if epoch is not None and not (isinstance(epoch, Integral) and int(epoch) >= 0):
+            raise ConfigError(f"found epoch={epoch!r}; required: the number of the epoch, 0 or more")
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             raise ConfigError(f"found a {type(scheduler).__name__} as `scheduler`; required: a torch LRScheduler")
 
-    def iterate(
-        self,
-        steps: int | None,
-        seconds: float | None,
-        start: int | None,
-        scheduler: LRScheduler | None,
-        optimizers: list[Optimizer],
-    ) -> Iterator[int]:
+    def iterate(self, call: Call, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
         """Yield the job's step whenever this node has to compute a gradient; see `GossipOptimizer.steps`."""
         if not self.is_over:
-            self.begin_call(start, scheduler, optimizers)
-            yield from self._run(steps, seconds, scheduler, optimizers)
+            with self.enter_call(call, scheduler, optimizers):
+                yield from self._run(call.steps, call.seconds, scheduler, optimizers)
+
+    @contextmanager
+    def enter_call(self, call: Call, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[None]:
+        """Begin a call of `optimizer.steps`, whose loops run within the context."""
+        self._finish_last_loop()
+        start = call.start
+        if self._calls >= self._budget.call:  # otherwise the budget is that of the job, which is further
+            next_step = self._find_next_start()
+            is_first = not (self._calls or self._replica.step_count)
+            first = self._resumption.find_first_step(call, next_step, is_first=is_first)
+            self._budget.end += first - next_step
+            # A script that begins at a later epoch has loaded its own checkpoint. A restarted one gets the job's step.
+            if is_first and first > self.job_step and not self._world.returns:
+                start = max(start or 0, first)
+        self.begin_call(start, scheduler, optimizers)
+        self.enter_epoch(call.epoch or 0)
+        outer_call = self._call  # if a callback of `every` makes this call
+        self._call = call
+        try:
+            yield
+        finally:
+            self._record_call(is_running=False)
+            self._call = outer_call
+
+    def enter_epoch(self, epoch: int) -> None:
+        """Give the next loops the numbers of an epoch. A restarted script may begin at any epoch."""
+        self._calls = max(self._calls, epoch * CALLS_PER_EPOCH)
 
     def begin_call(self, start: int | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
         """Bring the ranks to the step from which a call of `optimizer.steps` goes on."""
@@ -246,9 +294,12 @@ class StepLoop:
     def agree_on_span(self, steps: int) -> range:
         """Return the job's steps for which this call stands. A node that is behind learns them from the job."""
         first = self._find_next_start()
+        bounds = [first, first + steps]
         with suppress(StoreError):  # the store is gone
-            first = self._coordination.decide(f"start of loop {self._calls + 1}", first)
-        self._span = range(first, first + steps)
+            bounds = self._coordination.decide(f"span of loop {self._calls + 1}", bounds)
+        if not self._budget.call:  # ranks that have loaded different checkpoints may begin at different steps
+            self._budget.end += bounds[0] - first
+        self._span = range(*bounds)
         return self._span
 
     def _find_next_start(self) -> int:
@@ -264,6 +315,7 @@ class StepLoop:
     def iterate_open_part(self, end: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
         """Yield the passes up to the job's step `end`, in a loop that any node may end sooner by `request_end`."""
         self._finish_last_loop()
+        self._resumption.forget_load()
         name = f"loop {self._calls + 1}"
         if self._replica.is_asynchronous:
             self._stop = AsynchronousStop(self._coordination, name)
@@ -346,21 +398,10 @@ class StepLoop:
             end = start + (1 if steps is None else steps)
             self._budget = Budget(self._calls, start, end, first=step, seconds=seconds)
             self._began = monotonic()
-            if steps:
-                self._warn_if_done(step)
         if not self._has_found_schedulers:
             self._find_schedulers(scheduler, optimizers, step)
         self._skipped_passes.begin_loop()
         self._before_passes()
-
-    def _warn_if_done(self, step: int) -> None:
-        span = self._get_span()
-        if step >= span.stop and not self._has_warned:
-            self._warn(
-                f"optimizer.steps({len(span)}) covers steps {span.start} to {span.stop - 1}, but the loaded state has "
-                f"completed {step} steps, so the loop is skipped; a resumed script must begin with its first epoch "
-                "again"
-            )
 
     def _before_passes(self) -> None:
         self._watcher.loads.before_loop()

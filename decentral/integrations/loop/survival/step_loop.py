@@ -71,10 +71,6 @@ class SurvivingLoop(StepLoop):
         if not self._world.returns:
             super()._warn_of_lost_step(optimizer)
 
-    def _warn_if_done(self, step: int) -> None:
-        if not self._watcher.has_just_returned:
-            super()._warn_if_done(step)
-
     def _finish_last_loop(self) -> None:
         with suppress(ExcludedNodeError):  # the node comes back before its first step
             super()._finish_last_loop()

@@ -23,7 +23,7 @@ from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,
-    pytest.mark.filterwarnings("ignore:.*so the loop is skipped", "ignore:the checkpoint is from a job with"),
+    pytest.mark.filterwarnings("ignore:the checkpoint is from a job with"),
     pytest.mark.filterwarnings("ignore:ranks have different weights"),
 ]
 
@@ -54,7 +54,7 @@ def run(
         sleep(delay_s if loads[world.rank] else 0)
         checkpoints, rates = [], {}
         for epoch in range(epochs):
-            for step in optimizer.steps(EPOCH, scheduler=scheduler):
+            for step in optimizer.steps(EPOCH, epoch=epoch, scheduler=scheduler):
                 rates[step] = optimizer.param_groups[0]["lr"]
                 optimizer.zero_grad()
                 optimizer.step(lambda: (model(torch.ones(3)) * (1 + world.rank)).backward())  # type: ignore[no-untyped-call]

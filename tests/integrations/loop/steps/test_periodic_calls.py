@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from decentral.config.registry import METHODS, class_of
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import Loop, in_sessions
@@ -74,8 +74,7 @@ def test_calls_go_on_over_loops_and_after_a_resume(algorithm: str, session: Sess
     called.clear()
     assert train(Loop.start(session, {"algorithm": algorithm}), 9, start=6, every={3: called.append}) == [6, 7, 8]
     assert called == [9]
-    with pytest.warns(Notice, match=r"steps\(5\) covers steps 0 to 4"):
-        assert not train(Loop.start(session, {"algorithm": algorithm}), 5, start=6, every={3: called.append})
+    assert not train(Loop.start(session, {"algorithm": algorithm}), 6, start=6, every={3: called.append})
     assert called == [9]
 
 

@@ -37,8 +37,8 @@ def test_calls_follow_each_other_and_skip_what_a_load_has_done(algorithm: str, s
     second = Loop.start(session, {"algorithm": algorithm})
     second.model.load_state_dict(first.model.state_dict())
     second.wrapped.load_state_dict(first.wrapped.state_dict())
-    with pytest.warns(Notice, match="steps 0 to 1, but the loaded state has completed 5 steps"):
-        assert take(second, 2) == []
+    optimizer: Any = second.optimizer
+    assert not [*optimizer.steps(2, start=0)]
     assert take(second, 5) == [5, 6]
 
 
