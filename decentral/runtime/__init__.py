@@ -23,7 +23,7 @@ The files beside `node.py` are small tools for the loops:
 a model's memory        parameter_views, shards, kept_buffers, pieces, stored_vectors
 the start of a run      node_building, initial_model, model_structure, batch_agreement
 steps                   step_checks, meetings, statistics, timeline, events
-the averaged model      averaged_model, matched_models, token_recovery
+the averaged model      averaged_model, common_buffers, matched_models, token_recovery
 saved and sent state    state_serialization/, method_state, handover, pooling, atomic_write, bitwise_equality
 slow nodes on purpose   stragglers, cpu_share
 errors in threads       vital_threads

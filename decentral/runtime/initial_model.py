@@ -1,6 +1,6 @@
 """Give all nodes node 0's model at the start of a run, as DistributedDataParallel does."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from hashlib import sha256
 from math import ceil
 
@@ -33,11 +33,17 @@ def broadcast_initial_model(
     Raises:
         LostNeighborError: a node timed out.
     """
-    total_bytes = sum(tensor.nbytes for tensor in _list_tensors(modules[0], ignored))
-    max_bytes = pieces.PIECE_BYTES if total_bytes > pieces.LARGE_BYTES else total_bytes
     tensors = list(zip(*(_list_tensors(module, ignored) for module in modules), strict=True))
     if tensors and not driver.is_left_out:
         tensors = _select_different(driver, tensors, patience_s)
+    broadcast_copies(driver, tensors, patience_s)
+
+
+@torch.no_grad()
+def broadcast_copies(driver: Driver, tensors: Sequence[_Copies], patience_s: float = 0.0) -> None:
+    """Overwrite all copies of each tensor with node 0's first copy, in few messages; all nodes call this together."""
+    total_bytes = sum(copies[0].nbytes for copies in tensors)
+    max_bytes = pieces.PIECE_BYTES if total_bytes > pieces.LARGE_BYTES else total_bytes
     bundle: list[_Copies] = []  # what the next message will carry
     for copies in tensors:
         for rows in zip(*(_split_rows(tensor, max_bytes) for tensor in copies), strict=True):

@@ -82,10 +82,6 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     costs["paper_saturation"] = [
         "decentral: targets of quadratic_problems:draw_noisy_problem are read as numbers to predict"
     ]
-    costs["resnet20"] = [
-        "decentral: warning: model resnet20 has BatchNorm: its running statistics are not averaged in training, "
-        "and each node normalizes by its own samples, which hurts on non-IID data; prefer GroupNorm"
-    ]
     assert told == costs.get(name, []), "it compares what that costs"
 
 

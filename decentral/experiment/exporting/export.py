@@ -47,6 +47,8 @@ class RunModels:
         read_averaged_model: reads the averaged model that was evaluated last; None if the run has not kept it.
         deploy: takes a model and its node, and returns the model in its final form: with the run's sparsity, and with
             tied weights under all their names. Only a checkpoint's models need this.
+        read_buffers: reads a node's buffers other than running statistics, which the averaged model takes from one
+            node. Only a checkpoint's models need this too.
     """
 
     name: str
@@ -58,6 +60,7 @@ class RunModels:
     has_hub: bool = False
     read_averaged_model: Callable[[], StateDict] | None = None
     deploy: Callable[[StateDict, int], StateDict] = lambda model, _node: model
+    read_buffers: Callable[[int], StateDict] = lambda _node: {}
 
 
 def refuse_comparison(folder: Path) -> None:
@@ -101,6 +104,12 @@ def _load_checkpoint(run: Path, wanted: str | None) -> RunModels:
             return deployed
         return {name: deployed[stored_name] for name, stored_name in snapshot.names.items()}
 
+    def read_buffers(node: int) -> StateDict:
+        snapshot = checkpoints.read_snapshot(manifest, node)
+        trained = {block.name for block in snapshot.layout}
+        model = snapshot.model_state_dict()
+        return {name: tensor for name, tensor in model.items() if name not in trained and not _is_statistic(name)}
+
     has_hub = _has_hub(experiment)
     # If the hub's snapshot has running statistics that fit its model, they need not be averaged from the other nodes.
     has_hub_statistics = has_hub and checkpoints.read_snapshot(manifest, HUB).statistics
@@ -114,6 +123,7 @@ def _load_checkpoint(run: Path, wanted: str | None) -> RunModels:
         has_hub=has_hub,
         read_averaged_model=partial(read_model, HUB) if has_hub_statistics else None,
         deploy=deploy,
+        read_buffers=read_buffers,
     )
 
 
@@ -234,15 +244,20 @@ def build_averaged_model(source: RunModels) -> StateDict:
         return source.read_averaged_model()
     if source.has_hub:
         return _build_hub_model(source)
-    return _average_models(source.read_model, source.last_evaluation.living_nodes)
+    nodes = source.last_evaluation.living_nodes
+    return _average_models(source.read_model, nodes) | source.read_buffers(nodes[0])
 
 
 def _build_hub_model(source: RunModels) -> StateDict:
     """Build the hub's model, with the running statistics of the nodes that train."""
     workers = [node for node in source.last_evaluation.living_nodes if node != HUB]
     mean = _average_models(source.read_model, workers)
-    statistics = {name: tensor for name, tensor in mean.items() if name.rpartition(".")[2].startswith("running_")}
-    return source.read_model(HUB) | statistics
+    statistics = {name: tensor for name, tensor in mean.items() if _is_statistic(name)}
+    return source.read_model(HUB) | statistics | source.read_buffers(workers[0])
+
+
+def _is_statistic(name: str) -> bool:
+    return name.rpartition(".")[2].startswith("running_")
 
 
 def _average_models(read_model: Callable[[int], StateDict], nodes: Sequence[int]) -> StateDict:

@@ -43,7 +43,9 @@ from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
 from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
-from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, keep_state_dict, load_buffers
+from decentral.patches.ddp_internals import read_ignored_names
+from decentral.runtime.averaged_model import StateDict, average_vectors, keep_state_dict, load_buffers
+from decentral.runtime.common_buffers import list_copied, list_statistics, merge_buffers
 from decentral.runtime.drivers.driver import Driver, Simulator
 from decentral.runtime.matched_models import match_models
 from decentral.runtime.merge import merge_models
@@ -172,7 +174,7 @@ class Evaluator:
             seconds = seconds + cost.seconds
             self._merge_bytes = cost.bytes
         average = average.to(next(iter(models.values())).dtype)
-        self._averaged_buffers = average_buffers(self._driver, buffers, self._hub)
+        has_copied_buffers = self._merge_buffers(buffers)
         if self._estimator:
             self._averaged_buffers |= self._estimator.estimate_for_average(average, round)
 
@@ -226,7 +228,7 @@ class Evaluator:
 
         # Keep the averaged model only if the plain mean of the hosted models would not give it again.
         must_keep = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(rows)
-        if is_last and must_keep and (self.share or self._is_recorder(models)):
+        if is_last and (must_keep or has_copied_buffers) and (self.share or self._is_recorder(models)):
             self.averaged_model = keep_state_dict(self._build_averaged_module(average))
         self._probe.release()
 
@@ -243,6 +245,16 @@ class Evaluator:
                 return model, cost
             del model
         return average_vectors(self._driver, vectors, weights), cost
+
+    def _merge_buffers(self, buffers: Mapping[int, Mapping[str, Tensor]]) -> bool:
+        """Find the buffers of the averaged model; return whether any is one node's, and not the mean of all."""
+        module = self._probe.module
+        ignored = read_ignored_names(module)
+        copied = list_copied(module, ignored)
+        # A hub trains nothing, so its buffers are left out.
+        weights = None if self._hub is None else {node: float(node != self._hub) for node in buffers}
+        self._averaged_buffers = merge_buffers(self._driver, buffers, list_statistics(module, ignored), copied, weights)
+        return not self._averaged_buffers.keys().isdisjoint(copied)
 
     def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
         """Return the buffers of the hosted nodes' models, by node and name."""
@@ -391,7 +403,7 @@ class Evaluator:
         return module
 
     def _build_averaged_module(self, average: Tensor) -> nn.Module:
-        """Return a module with parameters `average: (d,)` and the mean buffers; counters are the first node's."""
+        """Return a module with parameters `average: (d,)` and the merged buffers; all others are the first node's."""
         module = self._probe.module_at(self._task.deploy(average))
         load_buffers(module, dict(self._modules[self._driver.hosted_nodes[0]].named_buffers()) | self._averaged_buffers)
         return module

@@ -16,6 +16,8 @@ from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.snapshot import SharedObjective, Snapshot, capture, restore
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
+from decentral.patches.ddp_internals import read_ignored_names
+from decentral.runtime.common_buffers import BufferBroadcast, can_broadcast
 from decentral.runtime.drivers.driver import Driver, Step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
@@ -104,6 +106,18 @@ class HostedNodes(ABC):
     @abstractmethod
     def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
         """Take a step of each node; return the loss `()` of each node that is still alive afterwards."""
+
+    def broadcast_buffers(self, completed: int) -> None:
+        """Give the nodes node 0's buffers after so many rounds, if the method allows that."""
+        if self._buffer_broadcast is not None:
+            self._buffer_broadcast.see_round(completed)
+
+    @cached_property
+    def _buffer_broadcast(self) -> BufferBroadcast | None:
+        if not can_broadcast(self.driver, self.algorithm):
+            return None
+        modules = {number: objective.module for number, objective in self.objectives.items()}
+        return BufferBroadcast(self.driver, self.algorithm, modules, read_ignored_names(next(iter(modules.values()))))
 
     def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
         """Return the model `(d,)` of each node."""

@@ -141,6 +141,7 @@ def train(
         began = driver.read_clock()
         is_initial_evaluation_due = False
         losses = hosted.run_round(nodes, round)
+        hosted.broadcast_buffers(round + 1)
         pending_losses.add(round, losses)
         if schedule.is_evaluation_due(round):
             driver.synchronize()

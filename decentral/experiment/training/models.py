@@ -18,7 +18,6 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.language_models import RecurrentModel, Transformer
 from decentral.experiment.training.pretrained import load_pretrained
 from decentral.experiment.training.resnet import build_resnet20
-from decentral.patches.torch_names import BatchNormBase
 from decentral.seeding import GLOBAL_GENERATOR_LOCK, derive_seed
 
 Shape = tuple[int, ...]
@@ -54,12 +53,6 @@ def build_model(
             model = build(section, sample_shape=sample_shape, outputs=outputs, folder=folder, data=data)
         except RuntimeError as error:
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
-    if any(isinstance(module, BatchNormBase) and module.training for module in model.modules()):
-        warnings.warn(
-            f"model {section.name} has BatchNorm: its running statistics are not averaged in training, and each node "
-            "normalizes by its own samples, which hurts on non-IID data; prefer GroupNorm",
-            stacklevel=2,
-        )
     return model.to(dtype)
 
 

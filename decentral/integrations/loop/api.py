@@ -72,7 +72,7 @@ def wrap(
     algorithm: SectionSpec | type[Algorithm] = "dsgd",
     topology: SectionSpec | GraphOrTurns = "ring",
     compression: str | None = None,
-    buffers: Buffers = "local",
+    buffers: Buffers = "auto",
     synchronize: bool = True,
     seed: int = 0,
     samples: int | None = None,
@@ -102,8 +102,9 @@ def wrap(
             `weights` and the graph's options. `"auto"` chooses groups of nodes that fit the network.
         compression: how messages are compressed, such as `"bf16"`, if the algorithm supports it. `None` means no
             compression.
-        buffers: how buffers such as BatchNorm's running statistics are treated. With `"local"`, each node keeps its
-            own. With `"average"`, `evaluate_averaged` averages them.
+        buffers: with `"auto"`, the averaged model has the mean of running statistics such as BatchNorm's, and all other
+            buffers come from node 0. With `"local"`, each node keeps its own. With `"average"`, each node trains with
+            its own, and the averaged model has the mean of all floating-point buffers.
         synchronize: if `True`, broadcast node 0's parameters and buffers to all nodes first. If `False`, each node
             starts from its own.
         seed: the seed of the algorithm's random number generators.
@@ -181,9 +182,9 @@ def evaluate_averaged(
     With gossip, each node trains its own replica, and the replicas differ. Use this context to evaluate and to save the
     final model. All ranks must enter and exit it together. On exit, each node gets its own model back.
 
-    Parameters are averaged, and so are floating-point buffers if `wrap` was called with `buffers="average"`. With
-    `survive`, the average covers the nodes that are training together. `stats` reports their number, and a log line
-    names any that are missing.
+    Parameters and running statistics are averaged, and other buffers are the first node's; see `buffers` of `wrap`.
+    With `survive`, the average covers the nodes that are training together. `stats` reports their number, and a log
+    line names any that are missing.
 
     Args:
         model: a model that `wrap` returned.

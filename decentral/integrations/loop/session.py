@@ -113,7 +113,7 @@ class Session:
         algorithm: SectionSpec | type[Algorithm] = "dsgd",
         topology: SectionSpec | GraphOrTurns = "ring",
         compression: str | None = None,
-        buffers: Buffers = "local",
+        buffers: Buffers = "auto",
         synchronize: bool = True,
         seed: int = 0,
         samples: int | None = None,
@@ -297,8 +297,8 @@ class Session:
             raise ConfigError(f"found decentral.wrap({found}, ...); required: a torch.nn.Module, then its optimizer")
         if samples is not None and (not isinstance(samples, Integral) or samples < 1):
             raise ConfigError(f"found samples={samples!r}; required: how many training samples this node has")
-        if buffers not in ("local", "average"):
-            raise ConfigError(f"found buffers {buffers!r}; required: 'local' or 'average'")
+        if buffers not in ("auto", "local", "average"):
+            raise ConfigError(f"found buffers {buffers!r}; required: 'auto', 'local' or 'average'")
         if isinstance(optimizer, GossipOptimizer):
             raise ConfigError("this optimizer is wrapped already; call decentral.unwrap(model) before a second stage")
 

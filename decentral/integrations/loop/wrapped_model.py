@@ -20,6 +20,7 @@ from decentral.integrations.loop.arguments.plans import Plan
 from decentral.integrations.loop.model.model_average import Buffers, ModelAverage
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
+from decentral.integrations.loop.optimizers.plateau import CommonMetric
 from decentral.integrations.loop.state.distributed_checkpoint import CheckpointHooks
 from decentral.integrations.loop.state.saved_state import StateSaver
 from decentral.integrations.loop.state.votes import SaveVotes, vote_between_steps
@@ -43,7 +44,7 @@ class WrappedModel:
 
     Args:
         plan: the algorithm and its topology.
-        buffers: whether `use_average` averages floating-point buffers (running statistics) or keeps each node's own.
+        buffers: the argument of `wrap`.
         run_number: number of this model among those that the job has wrapped.
         lone: warns of the module's parameters that nodes do not exchange.
     """
@@ -66,8 +67,10 @@ class WrappedModel:
         self.replica = self.watcher.replica
         self.driver = self.replica.driver
         self.model = self.replica.model
-        if self.replica.works_on_request:  # the trained model is not the node's own
-            self.buffers = "average"
+        if self.replica.works_on_request and self.buffers == "local":  # the trained model is not the node's own
+            self.buffers = "auto"
+        elif self.replica.has_one_model and self.buffers == "auto":  # torch's DDP takes care of them
+            self.buffers = "local"
         self.average = ModelAverage(self.world, self.watcher, self.optimizer, self.buffers, self.matching)
         self.saver = StateSaver(self.world, self.watcher, self.plan)
         self._save_votes = SaveVotes(self.world, self.driver.coordination, self.replica)
@@ -75,7 +78,9 @@ class WrappedModel:
             self.watcher, self.optimizer, self.plan.description, self.lone, self._keep_held_average
         )
         self._checkpoint_hooks = CheckpointHooks(self, find_base_optimizer(self.optimizer.inner))
-        self.watcher.common.compares_buffers &= self.buffers == "local"
+        self._metric = CommonMetric(self.world, self.watcher, self.optimizer, lambda: self.average.position)
+        if self.buffers == "auto" and self.world.size > 1 and not self.replica.is_plain:
+            self.watcher.keep_buffers_together()
 
     def use_average(
         self, patience_s: float, matching: "WeightMatching | None" = None
@@ -204,17 +209,18 @@ class WrappedModel:
             on_finish()
         if not self.replica.has_ended and not has_crashed:
             self._warn_if_alone()
-            self.watcher.common.compare()
+            self.watcher.common.compare_at_end()
             self.driver.coordination.report_finished(self.replica.round)
         self.hooks.remove()
         self._checkpoint_hooks.remove()
+        self._metric.remove()
         self.watcher.end(why)
         self.driver.close(graceful=is_graceful)
 
     def release(self) -> None:
         """Free the memory that `wrap` took, after `close`, although the script may still hold the wrapped optimizer."""
         self.watcher.release()
-        del self.hooks, self._checkpoint_hooks  # they refer to this object
+        del self.hooks, self._checkpoint_hooks, self._metric  # they refer to this object
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""

@@ -16,7 +16,7 @@ from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import run_rank
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.runtime.averaged_model import average_buffers
+from decentral.runtime.common_buffers import merge_buffers
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.notices import BIASED, ignore
@@ -122,18 +122,19 @@ class Mixed(nn.Module):
         self.register_buffer("count", torch.tensor(node))
 
 
-def test_buffers_of_every_floating_dtype_are_averaged_and_others_are_not() -> None:
+def test_buffers_of_every_dtype_are_averaged_or_copied() -> None:
     """Four numbers of 30,000 have no sum in float16."""
     driver, modules = LockstepDriver([lambda _: None] * 4), {node: Mixed(node) for node in range(4)}  # type: ignore[arg-type, return-value]
     buffers = {node: dict(module.named_buffers()) for node, module in modules.items()}
-    found = average_buffers(driver, buffers)
+    found = merge_buffers(driver, buffers, ["usual", "low", "high"], [])
     assert {name: tensor.dtype for name, tensor in found.items()} == {
         "usual": torch.float32, "low": torch.float16, "high": torch.float64
     }  # fmt: skip
     assert found["usual"].tolist() == [1.5, 3.0]
     assert found["low"].tolist() == [[30024.0], [30024.0]] or found["low"].tolist() == [[30016.0], [30016.0]]
     assert found["high"].item() == 1 + 1.5 * 2.0**-40
-    assert average_buffers(driver, buffers, hub=0)["usual"].tolist() == [2.0, 4.0]
+    without_hub = merge_buffers(driver, buffers, ["usual"], ["high", "count"], {0: 0, 1: 1, 2: 1, 3: 1})
+    assert [tensor.tolist() for tensor in without_hub.values()] == [[2.0, 4.0], 1 + 2.0**-40, 1]
 
 
 def test_without_floating_buffers_nothing_is_sent() -> None:
@@ -141,4 +142,4 @@ def test_without_floating_buffers_nothing_is_sent() -> None:
         def mean(self, *_: Any) -> torch.Tensor:
             raise AssertionError
 
-    assert average_buffers(Silent([lambda _: None]), {0: {}}) == {}  # type: ignore[arg-type, return-value]
+    assert merge_buffers(Silent([lambda _: None]), {0: {}}, [], []) == {}  # type: ignore[arg-type, return-value]

@@ -138,7 +138,7 @@ class DDPWatcher(Watcher):
         if takes_step:
             self._reducer.end_step()
         self.loads.after_round()
-        self._record_round()
+        self._record_round(is_skipped=skip)
 
     def skip_gradient(self) -> None:
         """End a round whose pass the script has left without `optimizer.step()`, and keep all nodes' models equal.

@@ -6,7 +6,7 @@ node that cannot average with the others uses its own model in place of the aver
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from time import monotonic
@@ -19,7 +19,7 @@ from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.watch.watcher import Watcher
-from decentral.runtime.averaged_model import to_summation_dtype
+from decentral.runtime.common_buffers import list_copied, list_statistics, merge_buffers
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Activity, Position
 from decentral.runtime.events import NodeEvent, log_event
@@ -29,8 +29,8 @@ from decentral.runtime.merge.slow_lines import spare_slow_lines
 if TYPE_CHECKING:
     from decentral.nn.weight_matching import WeightMatching
 
-Buffers = Literal["local", "average"]
-"""Whether each node keeps its own buffers in the averaged model, or the floating-point buffers are averaged too."""
+Buffers = Literal["auto", "local", "average"]
+"""Whether buffers follow `common_buffers.py`, stay each node's own, or are averaged if they are floating-point."""
 _PLACE = "decentral.evaluate_averaged"
 
 
@@ -114,7 +114,7 @@ class ModelAverage:
                 suppress(ExcludedNodeError, LostMeetingError),  # the node trains on, or comes back
                 self.driver.report_activity(Activity.WAITING, f"{_PLACE}, at its end"),
             ):
-                self.watcher.common.compare_at_barrier(patience_s)
+                self.watcher.common.compare_at_barrier(patience_s, follows_job_step=self.optimizer.loop.calls > 0)
                 rank = self.world.rank
                 replaces_node_0 = self.world.transport.survive and rank > 0 and self.driver.living_nodes[0] == rank
                 self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.replica.step_count)
@@ -245,11 +245,7 @@ class ModelAverage:
             if matching is not None:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)
             average = self._merge(summand, weight)
-            if self.buffers == "average":
-                # Weight each node by its number of gradients: a hub has seen no sample, and so has no statistics.
-                buffer_weight = max(self.watcher.optimizer_steps, 1e-6) if self.replica.works_on_request else None
-                floating = {name: value for name, value in values.items() if value.is_floating_point()}
-                values = {name: self._average_buffer(value, buffer_weight) for name, value in floating.items()}
+            values = {**values, **self._merge_buffers(values)}
             changed = [name for name in values if values[name] is not buffers[name]]
             return _Average(average, [buffers[name] for name in changed], [values[name] for name in changed])
 
@@ -274,10 +270,21 @@ class ModelAverage:
         bytes_by_rank = self.world.ranks.agree(_PLACE, self.replica.merged_bytes)[0]
         self.merged_bytes = int(sum(bytes_by_rank))
 
-    def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
-        """Return the mean of a buffer over all nodes; `weight` is this node's, or None for equal weights."""
-        vector = to_summation_dtype(buffer.reshape(-1))
-        return self.replica.compute_mean(vector * (weight or 1), weight).to(buffer.dtype).view(buffer.shape)
+    def _merge_buffers(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the averaged model's buffers, as far as they may differ from this node's `values`."""
+        module = self.model.module
+        ignored = self.model.local_tensors.names
+        if self.buffers == "local":
+            return {}
+        averaged = list_statistics(module, ignored)
+        copied = list_copied(module, ignored)
+        if self.buffers == "average":
+            averaged = [name for name, value in values.items() if value.is_floating_point() and name not in ignored]
+            copied = []
+        node = self.world.rank
+        # Weight each node by its number of gradients: a hub has seen no sample, and so has no statistics.
+        weights = {node: max(self.watcher.optimizer_steps, 1e-6)} if self.replica.works_on_request else None
+        return merge_buffers(self.driver, {node: values}, averaged, copied, weights)
 
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use`: otherwise sums of training rounds could be added to the average."""

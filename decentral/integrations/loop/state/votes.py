@@ -6,7 +6,7 @@ steps cost no message.
 
 from collections import Counter
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from decentral.integrations.loop.replica import Replica
 from decentral.patches.collective_count import count_collectives
@@ -66,27 +66,37 @@ def vote_between_steps(
 
 
 class SaveVotes:
-    """Finds out whether all ranks make a call that saves, or only the main process, as a script for DDP may."""
+    """Finds out whether all ranks make a call such as a save, or only the main process, as a script for DDP may.
 
-    def __init__(self, world: World, coordination: Coordination, replica: Replica) -> None:
+    Args:
+        name: of the kind of call.
+    """
+
+    def __init__(self, world: World, coordination: Coordination, replica: Replica, name: str = "save") -> None:
+        self._name = name
         self._world = world
         self._coordination = coordination
         self._replica = replica
         self._counts = Counter[int]()  # of this rank's calls, by the round
 
     def do_all_come(self, call: str, position: Position) -> bool:
-        """Wait until all living nodes have come to the same call, and return True; or False if one has gone past it.
+        """Return whether all living nodes come to the same call; see `gather`."""
+        return {*(self.gather(call, position, call) or ())} == {call}
+
+    def gather(self, call: str, position: Position, value: Any) -> list[Any] | None:
+        """Wait until all living nodes have come to a call, and return their values; None if one has gone past it.
 
         Args:
             position: where this rank is in its script.
         """
         replica = self._replica
         transport = self._world.transport
-        place = Place("save", call, transport.timeout_s, position, replica.step_count, collectives=count_collectives())
+        steps = replica.step_count
+        place = Place(self._name, call, transport.timeout_s, position, steps, collectives=count_collectives())
         if replica.is_asynchronous:  # in whose steps a rank hardly waits
             place = replace(place, spare_steps=SPARE_STEPS, is_repeated=True, waiting_s=transport.patience_s)
         else:
             self._counts[replica.round] += 1
-            place = replace(place, name=f"save/{replica.round}/{self._counts[replica.round]}")
-        outcome = self._coordination.meet(place, call)
-        return outcome.is_complete and {*outcome.values.values()} == {call}
+            place = replace(place, name=f"{self._name}/{replica.round}/{self._counts[replica.round]}")
+        outcome = self._coordination.meet(place, value)
+        return [value for _, value in sorted(outcome.values.items())] if outcome.is_complete else None

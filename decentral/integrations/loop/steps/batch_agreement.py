@@ -32,6 +32,7 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     replica.check_can_begin()
     if not replica.withdraw():
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")
+    wrapped.watcher.common.may_differ = True  # the learning rate follows a size on which only neighbors agree
     size = int(replica.ranks.max("decentral.agree_on_batch_size", size))
     neighbors = driver.linked_nodes
     row = Row(node, dict.fromkeys(neighbors, 0.0), neighbors)  # only names the neighbors; nothing is mixed

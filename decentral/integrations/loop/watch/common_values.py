@@ -2,31 +2,29 @@
 
 Each rank publishes these values now and then, and the first node compares those of the same moment. No rank waits for
 another, so a difference is found at the first node's next check. Where ranks wait for each other anyway, the values
-travel with that barrier. Each kind of difference is named once.
+travel with that barrier.
+
+Learning rates that the script sets by hand end the training, if they were equal in `wrap` and now rest at different
+values. Any other difference may be intended or pass, as between two steps of one schedule, so it is only named once.
 """
 
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
-from zlib import crc32
 
-from decentral.errors import find_stack_level
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.replica import Replica
-from decentral.runtime.bitwise_equality import to_bytes
-from decentral.runtime.shards import get_shard
+from decentral.runtime.common_buffers import compute_checksum, is_check_due, may_lose_nodes
 from decentral.runtime.transport.store.errors import StoreError
 
-CHECK_EVERY = 256
-"""Rounds between two checks. The first rounds are checked more often: at each power of two, as buffers always are."""
 _KEPT_MOMENTS = 3
 _BOARD = "common values"
 _ADVICE = {
     "step": "take the same number of steps on every node",
-    "learning rate": "give schedulers such as ReduceLROnPlateau a value that all nodes share",
-    "buffer": "parameters are averaged, but each node keeps its own buffers; for BatchNorm use GroupNorm, or "
-    'buffers="average"; other buffers need algorithm="tree-allreduce", which broadcasts node 0\'s '
-    "buffers as DDP does",
+    "learning rate": "compute it from values that all nodes share",
+    "buffer": "this method cannot copy it during training, and the averaged model has the first node's; if nodes "
+    'need the same values, use a synchronous method without `survive`, and otherwise pass buffers="local"',
 }
 
 Values = dict[str, dict[str, Any]]
@@ -37,7 +35,8 @@ class CommonValues:
     """One rank's part in the comparison. Only the first rank of each node takes part.
 
     Attributes:
-        compares_buffers: whether the nodes' buffers are meant to be equal.
+        compared_buffers: names of the buffers that are meant to be equal, although nothing keeps them so.
+        may_differ: whether this node's learning rate may differ for a known reason, such as a step that it has skipped.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -50,74 +49,118 @@ class CommonValues:
         self._checked_round = 0
         self._rewinds = 0  # how often a load has taken the node back before its latest check
         self._told: set[str] = set()
-        self.compares_buffers = not replica.is_plain
+        self._first_rates = self._read_rates()
+        self._earlier_rates: list[float] = []  # of the round before a check
+        self._barrier_rows: Mapping[int, Sequence[float]] = {}  # of the latest barrier that followed a step
+        self._barrier_steps = 0
+        self._refusal: str | None = None
+        self.compared_buffers: Sequence[str] = ()
+        self.may_differ = may_lose_nodes(replica.driver) or not replica.algorithm.communicates
 
     def see_round(self) -> None:
-        """Publish and compare the values if that is due after the round that has just ended."""
+        """Publish and compare the values if that is due after the round that has just ended.
+
+        Raises:
+            ConfigError: the nodes' learning rates have come apart.
+        """
         round = self._replica.round
-        is_power_of_two = round & (round - 1) == 0
-        if is_power_of_two or round % CHECK_EVERY == 0:
+        if self._takes_part and is_check_due(round):
             # After a load the nodes may repeat a round with other values, and asynchronous ones load at different
             # rounds, between two segments. A count of loads would not do, since one rank may load weights alone.
             self._rewinds += round <= self._checked_round
             self._checked_round = round
-            moment = f"round {round} in segment {self._replica.node.segment} after {self._rewinds} rewinds"
-            self._publish(moment, with_buffers=is_power_of_two)
-            self.compare()
+            self._publish(f"round {round} in segment {self._replica.node.segment} after {self._rewinds} rewinds")
+            self._compare()
+        self._earlier_rates = self._read_rates() if is_check_due(round + 1) else []
+        if (difference := self._refusal) is not None:
+            self._refusal = None
+            raise ConfigError(
+                f"{difference}, although they began equal; set learning rates from values that all nodes share, such "
+                "as a loss within decentral.evaluate_averaged; to give each node its own, use a scheduler such as "
+                "LambdaLR"
+            )
 
-    def _publish(self, moment: str, *, with_buffers: bool) -> None:
-        if not self._takes_part:
-            return
-        values = self._name_numbers(self._list_numbers())
-        if with_buffers and self.compares_buffers:
-            values["buffer"] = self._digest_buffers()
+    @property
+    def _must_agree(self) -> bool:
+        """Whether nothing explains a learning rate of this node's own. A scheduler may follow the node's batch size."""
+        return not (self.may_differ or any("initial_lr" in group for group in self._replica.local.groups))
+
+    def _read_rates(self) -> list[float]:
+        """Return the learning rate of each parameter group; 0 if it has none."""
+        return [float(group.get("lr") or 0.0) for group in self._replica.local.groups]
+
+    def _publish(self, moment: str) -> None:
+        replica = self._replica
+        values: Values = {}
+        if not replica.is_asynchronous:  # whose nodes have their own pace
+            rates = self._read_rates()
+            values["learning rate"] = {str(group): rate for group, rate in enumerate(rates)}
+            if rates == self._earlier_rates and self._must_agree:
+                values["resting"] = {"first rates": self._first_rates}
+        if replica.round.bit_count() == 1:
+            module = replica.model.module
+            values["buffer"] = {name: compute_checksum(module.get_buffer(name)) for name in self.compared_buffers}
         self._moments = dict([*self._moments.items(), (moment, values)][-_KEPT_MOMENTS:])
         with suppress(StoreError):  # the store is gone
             self._coordination.post(_BOARD, self._moments)
 
-    def compare_at_barrier(self, patience_s: float) -> None:
-        """Wait for all living nodes, and compare their steps and their first learning rates at once."""
-        driver = self._replica.driver
-        rows = driver.gather({self._node: self._list_numbers()[:2]}, patience_s)
-        first, *others = driver.living_nodes
-        for other in others if self._takes_part and first == self._node else ():
-            self._warn_of_differences(other, self._name_numbers(rows[first]), self._name_numbers(rows[other]))
-
-    def _list_numbers(self) -> list[float]:
-        """Return the node's round, followed by the learning rate of each parameter group; 0 if it has none."""
-        return [float(self._replica.round), *(float(group.get("lr") or 0.0) for group in self._replica.local.groups)]
-
-    def _name_numbers(self, numbers: Sequence[float]) -> Values:
-        if self._replica.is_asynchronous:  # whose nodes have their own pace
-            return {}
-        return {"step": {"": numbers[0]}, "learning rate": {str(group): lr for group, lr in enumerate(numbers[1:])}}
-
-    def _digest_buffers(self) -> dict[str, int]:
-        """Return a checksum of each buffer that a `state_dict` has; the others are caches."""
-        model = self._replica.model
-        digests = {}
-        for name, buffer in model.name_shared_buffers().items():
-            owner, _, own_name = name.rpartition(".")
-            is_saved = own_name not in model.module.get_submodule(owner)._non_persistent_buffers_set
-            if is_saved and not (buffer.is_sparse or buffer.is_meta) and get_shard(buffer) is buffer:
-                digests[name] = crc32(to_bytes(buffer.detach().contiguous()).numpy().data)
-        return digests
-
-    def compare(self) -> None:
-        """At the first living node, warn of the differences between its values and those that others have published."""
+    def _compare(self) -> None:
+        """At the first living node, compare its values with those that the others have published."""
         if not self._takes_part or self._replica.driver.living_nodes[0] != self._node:
             return
         others = [node for node in range(self._nodes) if node != self._node]
         with suppress(StoreError):  # the store is gone
             for other, moments in self._coordination.read_posts(_BOARD, others).items():
                 for moment in [moment for moment in moments if moment in self._moments]:
-                    self._warn_of_differences(other, self._moments[moment], moments[moment])
+                    self._compare_moment(other, self._moments[moment], moments[moment])
 
-    def _warn_of_differences(self, other: int, own: Values, theirs: Values) -> None:
-        for kind in [kind for kind in own if kind in theirs and kind not in self._told]:
-            if (difference := self._describe(kind, other, own[kind], theirs[kind])) is not None:
-                self._told.add(kind)
-                warnings.warn(f"{difference}; {_ADVICE[kind]}", stacklevel=find_stack_level())
+    def _compare_moment(self, other: int, own: Values, theirs: Values) -> None:
+        for kind in _ADVICE.keys() & own.keys() & theirs.keys():
+            difference = self._describe(kind, other, own[kind], theirs[kind])
+            if difference and kind == "learning rate" and "resting" in own and own["resting"] == theirs.get("resting"):
+                self._refusal = difference
+            else:
+                self._warn(kind, difference)
+
+    def compare_at_barrier(self, patience_s: float, *, follows_job_step: bool) -> None:
+        """Wait for all living nodes, and compare their steps and their first learning rates at once.
+
+        Args:
+            follows_job_step: whether the script has loops of `optimizer.steps`, which keep schedulers at one step.
+        """
+        replica = self._replica
+        driver = replica.driver
+        has_stepped = replica.step_count > self._barrier_steps
+        self._barrier_steps = replica.step_count
+        numbers = [replica.round, self._read_rates()[0], self._first_rates[0], has_stepped and self._must_agree]
+        rows = dict(enumerate(driver.gather({self._node: [*map(float, numbers)]}, patience_s)))
+        first, *others = driver.living_nodes
+        if not self._takes_part or first != self._node:
+            return
+        own_round, own_rate, own_first_rate, _ = rows[first]
+        for other in others:
+            round, rate, first_rate, _ = rows[other]
+            if not replica.is_asynchronous:
+                self._warn("step", self._describe("step", other, {"": own_round}, {"": round}))
+            is_same_step = round == own_round or (follows_job_step and replica.is_asynchronous)
+            if is_same_step and first_rate == own_first_rate and self._have_rested(rows, (first, other)):
+                self._refusal = self._refusal or self._describe("learning rate", other, {"": own_rate}, {"": rate})
+        self._barrier_rows = rows
+
+    def _have_rested(self, rows: Mapping[int, Sequence[float]], nodes: Sequence[int]) -> bool:
+        """Return whether some nodes have trained since the last barrier, and still have the rates that they had."""
+        earlier = self._barrier_rows
+        return all(node in earlier and earlier[node][1] == rows[node][1] and rows[node][3] for node in nodes)
+
+    def compare_at_end(self) -> None:
+        """Name the differences that no step has found. An error would come too late now."""
+        self._compare()
+        self._warn("learning rate", self._refusal)
+
+    def _warn(self, kind: str, difference: str | None) -> None:
+        if difference is not None and kind not in self._told:
+            self._told.add(kind)
+            warnings.warn(f"{difference}; {_ADVICE[kind]}", stacklevel=find_stack_level())
 
     def _describe(self, kind: str, other: int, own: Mapping[str, Any], theirs: Mapping[str, Any]) -> str | None:
         names = [name for name in own if theirs.get(name, own[name]) != own[name]]

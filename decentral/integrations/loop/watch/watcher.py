@@ -29,6 +29,7 @@ from decentral.integrations.loop.watch.script_collectives import SkippedStepWatc
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gradient, LossAndGradient, RepeatedGradient
 from decentral.interface.resets import ResetPhase
+from decentral.runtime.common_buffers import BufferBroadcast, can_broadcast, list_copied
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 
@@ -89,6 +90,7 @@ class Watcher:
         self._resets = NoWatch()
         if not replica.is_plain:
             self._watch_for_method()
+        self._buffers: BufferBroadcast | None = None
         self._first_gradient = FirstGradientCheck(coordination.reporter, neighbors if world.speaks_for_job else ())
         if world.size > 1 and not (replica.is_plain or replica.has_own_pace):
             SkippedStepWatch(world, coordination.reporter)
@@ -123,6 +125,17 @@ class Watcher:
     def keeps_gradients(self) -> bool:
         """True if the parameters' gradients are being accumulated for a later step, and must not be zeroed."""
         return False
+
+    def keep_buffers_together(self) -> None:
+        """Give all nodes node 0's buffers after each round; if the method cannot, name those that come apart."""
+        replica = self.replica
+        module = replica.model.module
+        ignored = replica.model.local_tensors.names
+        if can_broadcast(replica.driver, replica.algorithm):
+            modules = {replica.node.peer.node: module}
+            self._buffers = BufferBroadcast(replica.driver, replica.algorithm, modules, ignored)
+        else:
+            self.common.compared_buffers = list_copied(module, ignored)
 
     def see_forward(self) -> None:
         """Prepare for the gradients of a forward pass in a round that has begun."""
@@ -251,7 +264,7 @@ class Watcher:
                 replica.answer(repeated)
         self._take_model_back()
         self._first_gradient.compare()
-        self._record_round()
+        self._record_round(is_skipped=skip)
 
     def _find_resets(self, phase: ResetPhase) -> None:
         if (is_reset := self._resets.check(phase)) is not None:
@@ -282,11 +295,16 @@ class Watcher:
             )
         return LossAndGradient(repeat_closure(closure, replica.model, gradient, self.gradients.finish), gradient)
 
-    def _record_round(self) -> None:
+    def _record_round(self, *, is_skipped: bool) -> None:
         """If a round has ended, publish it, and time it for `decentral compare`, which may raise SystemExit."""
         replica = self.replica
+        if not replica.is_asynchronous and (is_skipped or self.optimizer_steps != replica.step_count):
+            self.common.may_differ = True
         if replica.is_running:
             return
+        if self._buffers is not None:
+            with self._end_on_error(), replica.report_wait():
+                self._buffers.see_round(replica.round)
         self.common.see_round()
         if self.log is not None:
             bytes_sent = replica.driver.bytes_sent[replica.node.peer.node]

@@ -92,7 +92,7 @@ def test_models_and_optimizers_that_do_not_fit(
         ),
         ({"algorithm": "exact-diffusion", "compression": "bf16"}, "algorithm.compression: unknown key"),
         ({"algorithm": "diana", "compression": "sign"}, "algorithm.compression: found sign of"),
-        ({"buffers": "sum"}, "found buffers 'sum'; required: 'local' or 'average'"),
+        ({"buffers": "sum"}, "found buffers 'sum'; required: 'auto', 'local' or 'average'"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",  # a class's text has its address
 )

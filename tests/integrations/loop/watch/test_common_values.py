@@ -1,4 +1,4 @@
-"""Buffers and learning rates that differ between nodes are named once, and equal ones never."""
+"""Learning rates that come apart are refused. Other differences are named once, and equal values never."""
 
 import warnings
 from collections.abc import Callable
@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from tests.integrations.loop.every_method import in_sessions
 
@@ -53,31 +54,77 @@ def list_warnings(
     return [str(warning.message) for warning in caught]
 
 
-@pytest.mark.parametrize("algorithm", ["dsgd", "swift"])
-def test_a_codebook_that_drifts_apart_is_named_once(algorithm: str) -> None:
-    (told,) = list_warnings(Quantizer, algorithm=algorithm)
-    assert told.startswith(
-        "nodes 0 and 1 differ in the buffer codebook; parameters are averaged, but each node keeps its own buffers"
+def test_a_codebook_that_a_method_cannot_copy_is_named_once() -> None:
+    (told,) = list_warnings(Quantizer, algorithm="swift")
+    assert told.startswith("nodes 0 and 1 differ in the buffer codebook; this method cannot copy it")
+    assert not list_warnings(Quantizer, algorithm="swift", buffers="local")
+    assert not list_warnings(Quantizer, algorithm="dsgd")
+
+
+def test_running_statistics_common_buffers_and_caches_are_not_named() -> None:
+    assert not list_warnings(
+        lambda: nn.Sequential(Quantizer(learns_codebook=False), nn.BatchNorm1d(3)), algorithm="swift"
     )
 
 
-def test_running_statistics_are_named_unless_they_are_averaged() -> None:
-    def build() -> nn.Module:
-        return nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
-
-    (told,) = list_warnings(build)
-    assert "the buffer 1.running_mean and 1 more" in told
-    assert not list_warnings(build, buffers="average")
+def test_learning_rates_that_move_apart_are_named_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They may follow each rank's clock."""
+    monkeypatch.setattr("decentral.runtime.common_buffers.CHECK_EVERY", 5)
+    (told,) = list_warnings(lambda: nn.Linear(3, 3), 15, lambda rank, step: 0.1 / step if rank and step > 8 else 0.1)
+    assert told.startswith("node 1 is at learning rate 0.0111111, node 0 at 0.1; compute it")
 
 
-def test_common_buffers_and_caches_are_not_named() -> None:
-    assert not list_warnings(lambda: Quantizer(learns_codebook=False))
+def find_refusal(algorithm: str, choose_lr: Any, first_rates: tuple[float, float] = (0.1, 0.1)) -> str | None:
+    """Train for four epochs of five steps, with an average after each; return node 0's error."""
+
+    def work(session: Session) -> str | None:
+        rank = session.world.rank
+        model = nn.Linear(3, 3)
+        _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), first_rates[rank]), algorithm=algorithm)
+        refusal = None
+        for epoch in range(4):
+            for _ in range(5):
+                try:
+                    take_step(model, optimizer, rank)
+                except ConfigError as error:  # go on, so that the other node need not fail
+                    refusal = refusal or str(error)
+            optimizer.param_groups[0]["lr"] = choose_lr(rank, epoch)
+            with session.find_wrapped(model).use_average(20.0):
+                pass
+        return refusal
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        refusal: str | None = in_sessions(work, 2)[0]
+    return refusal
 
 
-def test_learning_rates_that_part_late_are_named_once_without_any_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.integrations.loop.watch.common_values.CHECK_EVERY", 5)
-    (told,) = list_warnings(lambda: nn.Linear(3, 3), 15, lambda rank, step: 0.01 if rank and step > 8 else 0.1)
-    assert told.startswith("node 1 is at learning rate 0.01, node 0 at 0.1; give schedulers")
+@pytest.mark.parametrize("algorithm", ["dsgd", "streaming"])
+def test_learning_rates_that_rest_apart_are_refused_unless_they_began_so(algorithm: str) -> None:
+    def lower_one(rank: int, _: int) -> float:
+        return 0.01 if rank else 0.1
+
+    assert (find_refusal(algorithm, lower_one) or "").startswith("node 1 is at learning rate 0.01, node 0 at 0.1, alth")
+    assert find_refusal(algorithm, lower_one, (0.1, 0.01)) is None
+
+
+@pytest.mark.filterwarnings("ignore:node 1 is at learning rate")
+@pytest.mark.parametrize("algorithm", ["dsgd", "swift"])
+def test_nodes_at_different_steps_of_one_schedule_are_not_refused(algorithm: str) -> None:
+    def work(session: Session) -> None:
+        model = nn.Linear(3, 3)
+        _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm=algorithm)
+        steps = 0
+        for _ in range(4):
+            for _ in range(1 if session.world.rank else 6):
+                take_step(model, optimizer, session.world.rank)
+                steps += 1
+                optimizer.param_groups[0]["lr"] = 0.1 if steps < 5 else 0.01
+            session.join([model])
+            with session.find_wrapped(model).use_average(20.0):
+                pass
+
+    in_sessions(work, 2)
 
 
 @pytest.mark.parametrize("algorithm", ["none", "dsgd"])
@@ -105,13 +152,13 @@ def test_learning_rates_are_compared_after_one_rank_has_loaded_weights() -> None
         rank = session.world.rank
         model = nn.Linear(3, 3)
         model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="gradient-tracking")
-        optimizer.param_groups[0]["lr"] = 0.1 / (1 + rank)
         if rank == 0:
             model.load_state_dict(nn.Linear(3, 3).state_dict())
-        for _ in range(4):
+        for step in range(4):
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + rank) / (1 + step)
             take_step(model, optimizer, session.world.rank)
 
-    with pytest.warns(UserWarning, match="node 1 is at learning rate 0.05, node 0 at 0.1"):
+    with pytest.warns(UserWarning, match="node 1 is at learning rate"):
         in_sessions(work, 2)
 
 
