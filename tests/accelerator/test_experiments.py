@@ -89,7 +89,6 @@ def test_ranks_have_the_models_of_the_simulator(way: str, tmp_path: Path) -> Non
     torch.testing.assert_close(read_models(real, 2), simulated, rtol=0, atol=1e-4)
 
 
-@pytest.mark.filterwarnings("ignore:model resnet20 has BatchNorm")
 @pytest.mark.parametrize(
     "settings",
     [

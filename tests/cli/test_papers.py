@@ -14,7 +14,6 @@ from decentral.config.shipped import list_shipped_experiments
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.sweep.cells import list_cells
 from tests.data.cifar_files import records
-from tests.experiment.notices import BATCH_NORM, ignore
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore::decentral.errors.Notice")]
 
@@ -37,7 +36,6 @@ def made_up(tmp_path: Path) -> dict[str, dict[str, Any]]:
     }
 
 
-@ignore(BATCH_NORM)
 @pytest.mark.long_except("paper_choco")
 @pytest.mark.parametrize("name", ["paper_choco", "paper_tokens", "paper_momentum", "paper_delay"])
 def test_a_papers_file_runs(name: str, made_up: dict[str, dict[str, Any]], tmp_path: Path) -> None:

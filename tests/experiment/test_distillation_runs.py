@@ -17,7 +17,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.distillation_cases import FEDDF, TRUST
 from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
-from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
+from tests.experiment.notices import TARGETS, ignore
 from tests.support.own_modules import forget_modules_of
 
 METHODS = {"trust-distillation": TRUST | {"trust": "static"}, "feddf": FEDDF, "alone": "alone"}
@@ -68,7 +68,6 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 @pytest.mark.parametrize("name", SEPARATE_MODELS_METHODS)
 @pytest.mark.long_except(every=3)
-@ignore(BATCH_NORM)
 def test_a_resumed_run_is_the_one_that_never_stopped(name: str, place: Place) -> None:
     place.changes |= {
         "algorithm": METHODS[name],

@@ -16,9 +16,9 @@ from decentral.experiment.run import simulate
 from decentral.experiment.setup import vectorization
 from decentral.experiment.training.joint_gradients import StackedModel
 from tests.algorithms.laws.methods import EXPERIMENT, build_settings, prepare_run
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, ignore
+from tests.experiment.notices import LAST_STEPS, OF_SOME_METHODS, ignore
 
-pytestmark = ignore(*OF_SOME_METHODS, BATCH_NORM, LAST_STEPS)
+pytestmark = ignore(*OF_SOME_METHODS, LAST_STEPS)
 
 SHORT = {"rounds": 6, "dtype": "float64", "diagnostics": []}
 TEXT = {"data": {"name": "pydoc-topics", "context": 4, "test_fraction": 0.001}, "partition": None, "batch_size": 2}

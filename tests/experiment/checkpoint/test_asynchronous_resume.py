@@ -14,7 +14,7 @@ from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE
 from tests.experiment.checkpoint.asynchronous_runs import CLOCK, STEPS, TIME, VARIATIONS, stopped
 from tests.experiment.checkpoint.runs import NODES, Place, models
-from tests.experiment.notices import BATCH_NORM, BIASED, NOTHING_LEFT, ignore
+from tests.experiment.notices import BIASED, NOTHING_LEFT, ignore
 
 
 def checkpoints(run: Path) -> list[str]:
@@ -33,7 +33,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
 @pytest.mark.long_except("ad-psgd", "fedbuff")
-@ignore(BATCH_NORM, BIASED, NOTHING_LEFT)
+@ignore(BIASED, NOTHING_LEFT)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
     place = Place(tmp_path, **STEPS | {"evaluate_every": 7} | variation)

@@ -18,7 +18,7 @@ from tests.data.datasets import Points, Stream
 from tests.experiment.checkpoint.runs import Place, assert_same, metrics
 from tests.experiment.local_training.batch_size_runs import AGREED, BASE, DIVE, FOLLOWS, NORM, prepare, run
 from tests.experiment.local_training.methods import EIGHT_ROUNDS, SIMULATED, choose_settings
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, SCALED_RATE, SMALL_NODES, TARGETS, ignore
+from tests.experiment.notices import LAST_STEPS, OF_SOME_METHODS, SCALED_RATE, SMALL_NODES, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(SCALED_RATE)
@@ -80,7 +80,6 @@ def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     assert rows[-1].bytes_sent[0] == dry_run(ready, 0)[0].bytes_sent == sent
 
 
-@ignore(BATCH_NORM)
 def test_measuring_and_counting_change_no_bit(place: Place) -> None:
     sections = (None, "none", NORM | {"eta": 1000})
     plain, *others = (

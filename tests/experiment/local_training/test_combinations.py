@@ -17,7 +17,7 @@ from decentral.patches.module_hooks import ModuleHooks
 from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
 from tests.experiment.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.experiment.local_training.sparse_runs import assert_deployed
-from tests.experiment.notices import BATCH_NORM, LONG_CURRICULUM, SCALED_RATE, ignore
+from tests.experiment.notices import LONG_CURRICULUM, SCALED_RATE, ignore
 
 
 @pytest.mark.long
@@ -56,7 +56,6 @@ def build_tied() -> nn.Module:
 
 
 @pytest.mark.parametrize("changes", [{}, {"sparsity": "dpf", "weight_matching": "evaluation"}], ids=str)
-@ignore(BATCH_NORM)
 @pytest.mark.long_except("{'sparsity': 'dpf', 'weight_matching': 'evaluation'}")
 def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str], tmp_path: Path) -> None:
     run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=2, diagnostics=[], **changes).simulate("run")

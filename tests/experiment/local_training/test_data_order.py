@@ -16,7 +16,7 @@ from decentral.interface.peer import FullGradient
 from tests.experiment.checkpoint.runs import Place, assert_same, models
 from tests.experiment.local_training.data_orders import ORDERS, PACED
 from tests.experiment.local_training.methods import FOUR_ROUNDS, PRIVATE
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, TARGETS, ignore
+from tests.experiment.notices import LAST_STEPS, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(TARGETS)
@@ -154,6 +154,5 @@ def test_a_curriculum_resumes_and_cannot_change(tmp_path: Path) -> None:
         {"transport": {"survive": True}, "clock": {"gradient_s": 0.1}},
     ],
 )
-@ignore(BATCH_NORM)
 def test_with_other_keys(changes: dict[str, Any], tmp_path: Path) -> None:
     assert_followed_and_resumed(Place(tmp_path, **changes))

@@ -19,7 +19,7 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.experiment.checkpoint.runs import TREE, VARIATIONS, Place, assert_same, metrics, models
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.local_training.sparse_runs import DPF, SECTIONS, assert_deployed, export, read_saved
-from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
+from tests.experiment.notices import TARGETS, ignore
 from tests.support.combinations import for_each
 
 WEIGHTS = np.r_[:512, 520:600]  # of the 610 parameters
@@ -91,7 +91,6 @@ def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path)
     assert_same(place.simulate("none", sparsity="none"), place.simulate("plain"))
 
 
-@ignore(BATCH_NORM)
 def test_only_steps_of_the_core_update_its_running_statistics(tmp_path: Path) -> None:
     place = Place(tmp_path, sparsity=SECTIONS["core"], model="resumed_code:normed", rounds=7, evaluate_every=7)
     run = place.simulate("run", checkpoint={}, diagnostics=[])

@@ -30,10 +30,8 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
 from tests.experiment.local_training.matching_sections import DRIFTING, MIXING
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, TARGETS, ignore
+from tests.experiment.notices import LAST_STEPS, TARGETS, ignore
 from tests.support.combinations import for_each
-
-pytestmark = ignore(BATCH_NORM)
 
 
 def align(x: Any, reference: Any) -> Any:

@@ -17,7 +17,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
+from tests.experiment.notices import TARGETS, ignore
 
 NODES = 3
 OWN = """\
@@ -122,7 +122,6 @@ def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "allreduce"])
-@ignore(BATCH_NORM)
 @pytest.mark.long_except("allreduce")
 def test_all_nodes_begin_with_the_model_of_node_0(tmp_path: Path, algorithm: str) -> None:
     ready = by_each(tmp_path, model="own_inputs:model", algorithm=algorithm)

@@ -39,7 +39,8 @@ def load() -> tuple[Tensor, ...]:
 
 def build_place(folder: Path, algorithm: str) -> Place:
     own = {"model": f"{__name__}:build", "data": f"{__name__}:load", "partition": "iid", "algorithm": algorithm}
-    return Place(folder, **own, rounds=6, evaluate_every=3, checkpoint={"every": 3}, diagnostics=[])
+    clock = {"clock": {"gradient_s": 1.0}} if algorithm == "swift" else {}
+    return Place(folder, **own | clock, rounds=6, evaluate_every=3, checkpoint={"every": 3}, diagnostics=[])
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "swift"])

@@ -9,11 +9,9 @@ import torch
 from decentral.config.loading import validate_sections
 from decentral.experiment.training.models import build_model
 from decentral.experiment.training.resnet import EvoNorm, ResidualBlock
-from tests.experiment.notices import BATCH_NORM, ignore
 from tests.support.combinations import for_each
 
 
-@ignore(BATCH_NORM)
 @for_each(norm=["batch", "group", "evo"])
 def test_it_has_the_parameters_of_resnet20_and_twenty_layers(norm: str) -> None:
     """The exact count is ours; He et al. 2016 round it to 0.27 million."""

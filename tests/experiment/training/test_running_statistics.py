@@ -11,9 +11,9 @@ from decentral.config.registry import METHODS, class_of
 from decentral.experiment.exporting.export import load_run_models, select_model
 from tests.experiment.checkpoint.runs import Place
 from tests.experiment.local_training.methods import choose_settings
-from tests.experiment.notices import BATCH_NORM, OF_SOME_METHODS, TARGETS, ignore
+from tests.experiment.notices import OF_SOME_METHODS, TARGETS, ignore
 
-pytestmark = ignore(BATCH_NORM, TARGETS)
+pytestmark = ignore(TARGETS)
 
 WALKING = [name for name in METHODS if name != "ddp" and class_of(name).model_walks]
 ASYNCHRONOUS = [name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous is True]

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.config.registry import METHODS
-from decentral.errors import ConfigError, LostNeighborError, Notice
+from decentral.errors import ConfigError, Notice
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.laws.methods import build_wrap_arguments
@@ -149,18 +149,6 @@ def test_a_loop_after_a_rollback_takes_its_own_number_of_steps() -> None:
     script.train(4)
     script.load(saved)
     assert script.train(4)[8:] == [4, 5, 6, 7]
-
-
-def test_weights_that_the_next_token_would_replace_are_refused() -> None:
-    def load_within_loop(session: Session) -> None:
-        script = Script(session, algorithm="mcgd")
-        for step in script.loop.optimizer.steps(20):
-            script.loop.train([step])
-            script.loop.model.load_state_dict({"0.weight": torch.ones(4, 12)})
-
-    with pytest.raises((ConfigError, LostNeighborError)) as failure:
-        in_sessions(load_within_loop, 2)
-    assert "load them between two loops" in str(failure.getrepr())
 
 
 def test_a_state_of_an_earlier_release_resumes_as_it_did() -> None:

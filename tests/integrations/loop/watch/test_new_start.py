@@ -7,6 +7,7 @@ import copy
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
+from traceback import format_exception
 from typing import Any
 from unittest.mock import patch
 from zlib import crc32
@@ -272,7 +273,9 @@ def test_a_state_of_other_weights_starts_anew(session: Session) -> None:
         assert torch.equal(loop.train(range(7)), Loop.start(session, DILOCO, NEAR_BEST).train(range(7)))
 
 
-def test_a_load_within_a_loop_of_tokens_gets_a_warning() -> None:
+def test_a_load_within_a_loop_of_tokens_is_refused() -> None:
+    """The next token used to replace the weights."""
+
     def work(session: Session) -> None:
         loop = Loop.start(session, {"algorithm": "mcgd"})
         optimizer: Any = loop.optimizer
@@ -281,8 +284,9 @@ def test_a_load_within_a_loop_of_tokens_gets_a_warning() -> None:
             if step == 1:
                 load(loop, NEAR_BEST)
 
-    with pytest.warns(UserWarning, match="load them between two loops"):
+    with pytest.raises((ConfigError, LostNeighborError)) as failure:  # of the node that has loaded, or of another
         in_sessions(work)
+    assert "load them between two loops" in "".join(format_exception(failure.value))
 
 
 @pytest.mark.long_except("adapt-while-communicate")
