@@ -11,9 +11,9 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 run: $(VENV)/compiled
 	@echo "Six processes train on two sites, joined by one emulated link that takes 60"
 	@echo "steps to send the model. Each of nine methods trains for 13 s, at one seed."
-	@echo "For six seeds: $(BIN)/decentral speedup two_sites -s 'seeds=[0,1,2,3,4,5]'"
-	@echo "A faster link shrinks all gains, and on non-IID data plain gossip loses to one"
-	@echo "node. docs/results/two-sites.md says where else the result would differ."
+	@echo "The table shows what was measured. To name a winner takes six seeds, and a core"
+	@echo "for each process or virtual time (docs/results/two-sites.md has the result):"
+	@echo "  $(BIN)/decentral speedup two_sites --simulated -s 'seeds=[0,1,2,3,4,5]'"
 	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled

@@ -40,7 +40,9 @@ def compare(
     until: Annotated[
         str | None,
         typer.Option(
-            "--until", metavar="NAME=VALUE", help="Compare the time to reach this target, such as accuracy=0.9."
+            "--until",
+            metavar="TARGET",
+            help="Compare the time to reach this target, such as accuracy=0.9, 'bleu>=30' or 'wer<=0.1'.",
         ),
     ] = None,
     pattern: Annotated[
@@ -126,12 +128,12 @@ def report_script_comparison(record: "ScriptComparison", folder: Path, json: boo
     from decentral.experiment.report.page import write_report
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.run_folder import write_json
-    from decentral.experiment.scripts.results import build_comparison
+    from decentral.experiment.scripts.results import add_ratios, build_comparison
 
     comparison = build_comparison(record)
     write_json(folder / COMPARISON_FILE, comparison.model_dump(mode="json"))
     if json:
         verdict = build_verdict(comparison).to_document()
-        print_json(record.model_dump(mode="json") | verdict | {"report": str(write_report(folder))})
+        print_json(add_ratios(record).model_dump(mode="json") | verdict | {"report": str(write_report(folder))})
     else:
         report_comparison(folder, json)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from logging import WARNING
+from math import isfinite
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,7 @@ from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.cpu_share import limit_cpu
+from decentral.runtime.cpu_wait import CpuWait
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
@@ -192,6 +194,8 @@ def run_rank(
                 trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, share_row)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
+                waits = driver.gather({driver.hosted_nodes[0]: [trained.cpu_wait or 0.0]})
+                trained.cpu_wait = max(wait for (wait,) in waits if isfinite(wait))
             return trained
 
 
@@ -353,12 +357,19 @@ def _train_and_evaluate(
         evaluate = driver.health.reporter.during(Activity.EVALUATING)(evaluate)
         if driver.health.survives:
             evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
+    wait = CpuWait()
+    if world is not None:
+        evaluate = wait.pause()(evaluate)
+        wait.start()
     models = _train(prepared, hosted, evaluate, policy, world, tree)
+    wait.stop()
     trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})
     evaluator.load_hub_buffers(trained)
     for node, x in models.items():
         load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
+    if world is not None:  # a straggler with `cpu` is meant to wait
+        trained.cpu_wait = wait.share if find_cpu_share(prepared.experiment.stragglers, world.rank) is None else 0.0
     return trained
 
 

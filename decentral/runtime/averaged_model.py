@@ -23,10 +23,12 @@ class TrainedModules(dict[int, nn.Module]):
         averaged_model: the averaged model of the last evaluation, in the process that recorded it. It is None if the
             plain mean of the nodes' models has the same bits.
         transport: name of the transport that carried the run's messages; None in a simulator.
+        cpu_wait: the highest share of the training time in which a node waited for a core; None in a simulator.
     """
 
     averaged_model: StateDict | None = None
     transport: str | None = None
+    cpu_wait: float | None = None
 
 
 def keep_state_dict(module: nn.Module) -> StateDict:

@@ -11,10 +11,12 @@ import pytest
 
 from decentral.experiment.comparison import compare
 from decentral.experiment.report import throughput_section
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
 from tests.cli.conftest import Command
 from tests.cli.paced_jobs import TRAIN, Jobs, jobs  # noqa: F401  a fixture
+from tests.experiment.report.sketches import repeat_seeds
 from tests.support.ports import find_port
 
 BUDGET = """\
@@ -88,7 +90,13 @@ def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup
     assert [[run.seed for run in method.per_seed] for method in methods.values()] == [[3, 4], [3], [3, 4]]
     assert methods["lucky"].efficiency > methods["streaming auto"].efficiency
     assert "Only 1 of them ran for lucky." in out
-    assert "Fastest to the same loss, excluding baselines: streaming auto" in out
+    assert "No difference shown in time to the same loss. That needs 6 seeds of each; found 2." in out
+    comparison = read_comparison(tmp_path / "a" / "comparison.json")
+    repeated = repeat_seeds(comparison)
+    repeated.methods[1] = comparison.methods[1]
+    answer = build_verdict(repeated).answer
+    assert "streaming auto is " in answer
+    assert "lucky" not in answer
 
 
 WITHOUT_PAPER = ("-s", "algorithm={name: qg-dsgdm, compression: sign}", "-s", "topology=ring", "-s", "optimizer=sgd")
@@ -206,7 +214,7 @@ def test_the_verdict_names_the_score_that_it_gives(speedup: Command) -> None:
     done = speedup(*PLAIN_GOSSIP, "-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
     assert "  test loss " in done.err
     (method,) = done.json["methods"]
-    name, value = re.findall(r"Best (\w+) after .*: ([\d.]+), by", done.json["verdict"])[0]
+    name, value = re.findall(r" has (\w+) ([\d.]+) after ", done.json["verdict"])[0]
     assert (name, float(value)) == ("loss", pytest.approx(method["per_seed"][0]["final_metric"], rel=1e-3))
 
 
@@ -286,6 +294,7 @@ def test_two_sites_prints_a_bar_one_table_and_a_short_verdict(tmp_path: Path) ->
     assert done.stdout.count("\nMethod") == 1
     *verdict, report = done.stdout.rpartition("\n\n")[2].splitlines()
     assert len(verdict) <= 4
+    assert verdict[0].startswith("No difference shown in time to the same loss.")
     assert report == "report: a/report.html"
     comparison = read_comparison(tmp_path / "a" / "comparison.json")
     bridge_s = 32 * comparison.parameters / comparison.links.rate_bit_s[0]

@@ -17,6 +17,7 @@ from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import DivergedError
 from decentral.experiment.comparison.budget import Budget
+from decentral.experiment.comparison.fingerprints import fingerprint_runs
 from decentral.experiment.comparison.finished_runs import FinishedRuns
 from decentral.experiment.comparison.networks import describe_compared_network
 from decentral.experiment.comparison.recipes import read_recipe
@@ -25,6 +26,7 @@ from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, ClockKind, Comparison, ScoreName
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
+from decentral.experiment.results.inputs import Inputs
 from decentral.experiment.results.method_result import MethodResult, SeedResult
 from decentral.experiment.results.recorded_encoding import save_encoding
 from decentral.experiment.results.run_folder import (
@@ -242,7 +244,7 @@ def _compare_methods(
         for index, prepared in numbered[first:] + numbered[:first]:
             name = f"{method_folder_name(index, prepared.label)}/seed-{seed}"
             results[prepared.label].append(finished.find_or_run(name, prepared, partial(perform, name, prepared)))
-        document = write_comparison(recording, prepared_runs, results, chosen)
+        document = write_comparison(recording, prepared_runs, results, chosen, finished.fingerprint(prepared_runs))
     return document
 
 
@@ -273,10 +275,10 @@ def run_and_record(
             events.write(metrics.evaluations)
         recording.progress(prepared.run_name, row)
 
-    transport = None
+    measured: dict[str, object] = {}
     try:
         trained = perform(observe)
-        transport = trained.transport
+        measured = {"transport": trained.transport, "cpu_wait": trained.cpu_wait}
         for node, module in trained.items():
             save_model(folder, node, module)
         if trained.averaged_model is not None:
@@ -287,7 +289,7 @@ def run_and_record(
         if events is not None:
             events.close()
     result = prepared.summarize(name, metrics.evaluations, diverged)
-    return result.model_copy(update={"transport": transport}), diverged
+    return result.model_copy(update=measured), diverged
 
 
 def describe_run(folder: Path, prepared: PreparedRun) -> None:
@@ -305,6 +307,7 @@ def write_comparison(
     prepared: Sequence[PreparedRun],
     results: Mapping[str, Sequence[SeedResult]],
     chosen: TunedMethods | None = None,
+    inputs: Inputs | None = None,
 ) -> Comparison:
     """Build the comparison of some runs, and write it into the folder if the recording `writes`.
 
@@ -312,6 +315,7 @@ def write_comparison(
         prepared: one run of each method, at any seed.
         results: the results at all seeds so far, by the method's label.
         chosen: the outcome of tuning; None for a single run, which has neither tuning nor a budget.
+        inputs: the fingerprints from before the runs; by default the present ones.
     """
     experiment = prepared[0].experiment
     clock = recording.clock
@@ -375,6 +379,7 @@ def write_comparison(
         models=len(task.initial_models),
         # A digest of the data would let someone who knows all rows but one test guesses of that row.
         versions=collect_versions() | ({} if any(map(is_private, prepared)) else dict(task.data.versions)),
+        inputs=dict(inputs or fingerprint_runs(prepared)),
         network=network.network,
         links=network.links,
         tuned=chosen.setup if chosen else None,

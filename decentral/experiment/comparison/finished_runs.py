@@ -4,12 +4,14 @@ The runs of the compared methods and the trials that tune them all go through `F
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 
+from decentral.experiment.comparison.fingerprints import fingerprint_runs
+from decentral.experiment.results.inputs import DATA, Inputs, describe_doubt, has_user_changes, mark_unverified
 from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.setup.preparation import PreparedRun
@@ -33,7 +35,7 @@ _IGNORED_KEYS = {
 
 @dataclass
 class FinishedRuns:
-    """The results of finished runs in the subfolders of a folder, each stored with a digest of its settings.
+    """The results of finished runs in the subfolders of a folder, each with digests of its settings, data and code.
 
     Args:
         where: a text that tells where the runs take place, such as "simulated" or the settings of a network lab. It is
@@ -46,9 +48,12 @@ class FinishedRuns:
     where: str
     writes: bool = True
     broadcast: Callable[[str, str], str] = lambda _key, text: text
+    _code: dict[str, str] = field(default_factory=dict, init=False)
 
     def find_or_run(self, name: str, prepared: PreparedRun, run: Callable[[], SeedResult]) -> SeedResult:
-        """Return the result in the subfolder `name` if it has the same settings; otherwise call `run` and store that.
+        """Return the result in the subfolder `name` if it has the same inputs; otherwise call `run` and store that.
+
+        A result of another release, or without fingerprints, is kept but marked as `unverified`.
 
         All processes call this together, and all get the result of the process that `writes`.
         """
@@ -56,19 +61,39 @@ class FinishedRuns:
         digest = self._digest(prepared)
         stored = ""
         if self.writes:
-            stored = _read_result(path, digest)
+            stored = self._read_result(path, digest, prepared)
             if not stored:
                 path.unlink(missing_ok=True)
         stored = self.broadcast(f"finished/{name}", stored)
         if stored:
             return SeedResult.model_validate_json(stored)
+        self.fingerprint([prepared])  # now, since the user may edit a file during the run
         result = run()
         if self.writes:
-            write_json(path, {"settings": digest, "result": result.model_dump(mode="json")})
+            inputs = self.fingerprint([prepared])
+            write_json(path, {"settings": digest, "inputs": inputs, "result": result.model_dump(mode="json")})
         return SeedResult.model_validate_json(self.broadcast(f"result/{name}", result.model_dump_json()))
 
+    def fingerprint(self, runs: Sequence[PreparedRun], known: Iterable[str] = ()) -> Inputs:
+        """Return the fingerprints of some runs. Code keeps its first one: an edit changes no imported module."""
+        inputs = fingerprint_runs(runs, known)
+        self._code = {name: digest for name, digest in inputs.items() if not name.startswith(DATA)} | self._code
+        return inputs | self._code
+
+    def _read_result(self, path: Path, digest: str, prepared: PreparedRun) -> str:
+        """Return a stored result as JSON; empty if the file is missing or damaged, or is of other inputs."""
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged file may hold any JSON
+            stored = json.loads(path.read_text())
+            is_same = stored["settings"] == digest
+            recorded = stored.get("inputs", {})
+            present = self.fingerprint([prepared], recorded)
+            if is_same and not has_user_changes(recorded, present):
+                doubt = describe_doubt(recorded, present)
+                return mark_unverified(SeedResult(**stored["result"]), doubt).model_dump_json()
+        return ""
+
     def _digest(self, prepared: PreparedRun) -> str:
-        """Return a hash of all that a run's result depends on. Stored results count only while this stays the same."""
+        """Return a hash of a run's settings. Stored results count only while this stays the same."""
         experiment = prepared.experiment
         task = prepared.task
         experiment_settings = experiment.model_dump_json(exclude=_IGNORED_KEYS, exclude_defaults=True)
@@ -76,12 +101,3 @@ class FinishedRuns:
         run_settings = (method, task.seed, len(task.data.train_targets))
         text = repr((self.where, experiment_settings, run_settings, fingerprint_link_matrices(experiment)))
         return sha256(text.encode()).hexdigest()[:16]
-
-
-def _read_result(path: Path, digest: str) -> str:
-    """Return a stored result as JSON; empty if the file is missing or damaged, or is of other settings."""
-    with suppress(OSError, ValueError, KeyError, TypeError):  # a damaged file may hold JSON of any shape
-        stored = json.loads(path.read_text())
-        if stored["settings"] == digest:
-            return SeedResult(**stored["result"]).model_dump_json()
-    return ""

@@ -5,14 +5,13 @@ from statistics import mean
 from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.recipe import Recipe
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.runtime.momenta import read_momenta
 
 
 def read_recipe(prepared: PreparedRun) -> Recipe:
     """Return the recipe of a run, with the defaults of its optimizer and its method."""
     section = prepared.method.stepping_algorithm
-    group = prepared.optimizer_factory.example.param_groups[0]
-    optimizer_momentum = group.get("momentum") or group.get("betas", [0.0])[0] or 0.0
-    momentum, outer_momentum = prepared.algorithm.stepping_method.read_momenta(float(optimizer_momentum))
+    momentum, outer_momentum = read_momenta(prepared.algorithm, prepared.optimizer_factory.example)
     sizes = prepared.experiment.batch_size
     minibatches = getattr(section, "every", 1) if _accumulates_gradients(section) else 1
     return Recipe(

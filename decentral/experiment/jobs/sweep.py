@@ -28,6 +28,7 @@ from decentral.experiment.simulation import configure_torch
 from decentral.experiment.sweep.cells import Cell, list_cells
 from decentral.experiment.sweep.folder import PlannedCell, SweepFolder, hold_lock
 from decentral.experiment.sweep.parallelism import find_parallel_keys
+from decentral.experiment.sweep.stale_cells import list_cells_to_run
 from decentral.experiment.sweep.workers import Devices, Work, count_devices, run_all
 from decentral.experiment.training.task import build_task
 from decentral.runtime.launch.launchers.detection import detect_launcher
@@ -100,7 +101,7 @@ def run_sweep(request: SweepRequest, cores: int | None = None, gpus: Sequence[in
             pass
     folder = request.create_folder(cells)
     planned = folder.plan.cells
-    missing = [index for index, cell in enumerate(planned) if not folder.is_finished(cell)]
+    missing = [*list_cells_to_run(folder, cells, range(len(cells)))]
     command = [sys.executable, "-m", "decentral", *request.invocation.list_arguments(folder.path), "--continue"]
     works = [
         Work(
@@ -137,7 +138,7 @@ def _announce(folder: SweepFolder, works: Sequence[Work], devices: Devices, simu
     cores = f"{len(devices.cores)} core{'s' * (len(devices.cores) > 1)}"
     print_stderr(f"{count} cells{kept}, on {cores}{gpus}; their output is in {folder.path / 'logs'}")
     if not simulated and (crowded := sum(work.cores > len(devices.cores) for work in works)):
-        print_stderr(f"{crowded} cells have more processes than there are cores, so their times will show no scaling")
+        print_stderr(f"{crowded} cells have more processes than there are cores, so their times may support no verdict")
 
 
 def _read_notices(log: Path) -> set[str]:
@@ -175,7 +176,7 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
     folder = request.create_folder(cells)
     cell = folder.plan.cells[index]
     reports = ranks.reports_results(detect_launcher())
-    if folder.is_finished(cell):
+    if index not in list_cells_to_run(folder, cells, [index]):
         return folder if reports else None
     overrides = [*request.overrides, *cells[index].overrides]
     if request.simulated and cells[index].experiment.vectorize is None:

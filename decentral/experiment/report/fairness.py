@@ -44,6 +44,14 @@ def describe_differences(method: MethodResult, rival: MethodResult) -> str:
     return f"{format_name(method.name)} and {format_name(rival.name)} differ in {listed}."
 
 
+def describe_lone_momentum(method: MethodResult, rival: MethodResult) -> str:
+    """Return a sentence if only one of two methods has momentum, inner or outer; empty otherwise."""
+    if method.has_momentum is None or rival.has_momentum is None or method.has_momentum == rival.has_momentum:
+        return ""
+    first, second = (method, rival) if method.has_momentum else (rival, method)
+    return f"{format_name(first.name)} has momentum, and {format_name(second.name)} has none."
+
+
 def _describe_recipe(method: MethodResult, recipe: Recipe) -> dict[str, str]:
     outer = f", outer {recipe.outer_momentum:g}" if recipe.outer_momentum else ""
     return {

@@ -1,17 +1,19 @@
 """The verdict of a comparison: how the best decentralized method does, by the measure that the experiment asks for.
 
 With a target, or with a budget and a limit, that is the time, against DDP and against the best baseline. Otherwise it
-is the main score of `columns.select_scores` at the end. An answer has at most three short sentences.
+is the main score of `columns.select_scores` at the end. An answer has at most three short sentences. It names a winner
+only where `standings.py` shows one, and none if `obstacles.py` finds a reason to doubt the runs.
 """
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Literal
 
-from decentral.experiment.report import tables
 from decentral.experiment.report.caveats import list_caveats, list_rivals
-from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
+from decentral.experiment.report.columns import Column, read_value, select_columns
 from decentral.experiment.report.fairness import has_hardly_begun
-from decentral.experiment.report.missing_values import count_missing
+from decentral.experiment.report.outcomes import COSTS, describe_lead, describe_outcome
 from decentral.experiment.report.quantities import (
     format_name,
     format_value,
@@ -22,49 +24,48 @@ from decentral.experiment.report.quantities import (
     to_printable,
 )
 from decentral.experiment.report.scopes import CLOCKS
-from decentral.experiment.report.script_texts import describe_script_target, describe_variants
-from decentral.experiment.report.speedup_texts import describe_outcome
-from decentral.experiment.report.verdict import Caveat, Verdict
+from decentral.experiment.report.script_texts import describe_script_target
+from decentral.experiment.report.standings import ROUNDS, Standings, find_best, select_measure
+from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.method_result import MethodResult, Speedup
+from decentral.experiment.results.method_result import MethodResult
+from decentral.experiment.results.obstacles import list_obstacles
 
-_FURTHER_RESULTS = {
-    "final_sharpness": (min, "{name} ends in the flattest minimum, of sharpness {value}."),
-    "steps_per_second": (max, "{name} takes the most steps per second: {value}."),
-    "bytes_per_node": (min, "{name} sends the least, {value} per node, and ends at {score}."),
+_MOST_SENTENCES = 3
+_FURTHER_RESULTS: dict[str, tuple[Literal["higher", "lower"], str]] = {
+    "final_sharpness": ("lower", "{name} ends in the flattest minimum ({lead})."),
+    "steps_per_second": ("higher", "{name} takes the most steps per second ({lead})."),
+    "bytes_per_node": ("lower", "{name} sends the least ({lead})."),
 }
-"""What else an experiment without a target may be about, in this order: how the best value is found, and a sentence."""
-_NOTABLE_FACTOR = 2
-"""A method is named for its bytes if the best one sends so many times as much."""
+"""What else an experiment without a target may be about, in this order: which values are better, and a sentence."""
 
 
 def build_verdict(comparison: Comparison) -> Verdict:
     """Return the verdict on a comparison of methods, or of the variants of a script."""
     names = [format_name(method.name) for method in comparison.methods]
     names += [to_printable(comparison.metric.name)] if comparison.metric else []
-    if comparison.script:
-        notes = [Caveat("conditions of the runs", to_printable(note)) for note in comparison.script.notes]
-        return Verdict(describe_variants(comparison), notes, names)
-    decentralized = [method for method in tables.sort_methods(comparison) if not method.baseline]
-    most_seeds = max((len(method.per_seed) for method in decentralized), default=0)
-    decentralized = [method for method in decentralized if len(method.per_seed) == most_seeds]
     if any(method.rounds_to_target == 0 for method in comparison.methods):
         sentence = f"The model reaches {describe_target(comparison)} before any training."
         return Verdict([sentence, "Set a harder target."], names=names)
-    rivals = list_rivals(comparison)
-    best = decentralized[0] if decentralized else None
-    if best and best.speedup and best.has_arrived:
-        sentences = _compare_times(best, best.speedup, comparison)
-    elif any(tables.cost_to_target(method, comparison) < math.inf for method in comparison.methods):
-        sentences = _compare_costs(decentralized, rivals, comparison)
+    standings = Standings(comparison.methods, select_measure(comparison))
+    own = rank_own_methods(standings)
+    rivals = _choose_rivals(standings, comparison)
+    pairs = [(own[0], other) for other in (*own[1:], *rivals)] if own else []
+    caveats = list_caveats(comparison, own[0], rivals or own[1:2]) if own else []
+    sentences = _describe_failure(standings, comparison)
+    if sentences and (comparison.script or math.inf == min(map(standings.read_median, comparison.methods))):
+        return Verdict(sentences, caveats, names)
+    if len(comparison.methods) > 1 and (obstacles := list_obstacles(comparison.methods)):
+        doubt = f"No difference shown in {describe_measure(standings.column, comparison)}."
+        return Verdict([*sentences, doubt, *obstacles], caveats, names, optional=sentences)
+    if comparison.script:
+        sentences = _describe_variants(standings, own, rivals, comparison)
+        pairs = [(method, rival) for method in own for rival in rivals]
     else:
-        column = select_scores(comparison)[0]
-        baselines = _rank([method for method in comparison.methods if method.baseline], column)[:1]
-        ranked = _rank(decentralized, column)
-        sentences = _compare_scores(ranked, baselines, comparison)
-        best = ranked[0] if ranked else best
-        rivals = [*{rival.name: rival for rival in (*rivals[:1], *baselines)}.values()]
-    return Verdict(sentences, list_caveats(comparison, best, rivals) if best else [], names)
+        sentences += describe_standings(standings, own, rivals, comparison)
+    further = [] if standings.column.key in COSTS else _describe_further_result(comparison)
+    has_winner = bool(further) or any(standings.beats(*pair) or standings.beats(*pair[::-1]) for pair in pairs)
+    return Verdict([*sentences, *further][:_MOST_SENTENCES], caveats, names, has_winner=has_winner)
 
 
 def describe_target(comparison: Comparison) -> str:
@@ -85,103 +86,126 @@ def describe_goal(comparison: Comparison) -> str:
     return f"test loss {format_value(in_loss, comparison.target)}"
 
 
-def _compare_times(method: MethodResult, over_best: Speedup, comparison: Comparison) -> list[str]:
-    """Return the sentences on the fastest decentralized method of a comparison that has a clock and a baseline."""
-    baselines = {baseline.name: baseline for baseline in comparison.methods if baseline.baseline}
-
-    def describe(speedup: Speedup, title: str = "") -> str:
-        name = f"{title}{format_name(speedup.over)}"
-        if speedup.median is None:
-            return f"It beats {name}, which {_describe_miss(baselines[speedup.over])}."
-        if has_hardly_begun(baselines[speedup.over], comparison):
-            place = "ahead of" if speedup.median > 1 else "behind"
-            return f"It is {place} {name}, which has barely started to learn."
-        return f"It {describe_outcome(speedup, name)}."
-
-    opening = f"Fastest to {describe_goal(comparison)}, excluding baselines: {format_name(method.name)}."
-    best = describe(over_best, "the best baseline, ")
-    if method.over_ddp is None:
-        return [opening, best]
-    if method.over_ddp.over != over_best.over:
-        return [opening, describe(method.over_ddp), best]
-    return [opening, describe(over_best), f"No other baseline {'did better' if len(baselines) > 1 else 'was run'}."]
+def describe_measure(column: Column, comparison: Comparison) -> str:
+    """Describe what decides a comparison, such as `time to 95.0% test accuracy` or `accuracy after 300 rounds`."""
+    if column.key not in COSTS:
+        return f"{column.noun} {_describe_end(comparison)}"
+    if comparison.script and comparison.target is None:
+        return "time per step"
+    return f"{'rounds' if column.key == ROUNDS.key else 'time'} to {describe_goal(comparison)}"
 
 
-def _compare_costs(decentralized: list[MethodResult], rivals: list[MethodResult], comparison: Comparison) -> list[str]:
-    """Return the sentences on a target that was reached, if there is no speed-up to give.
-
-    Args:
-        decentralized: the fastest first.
-        rivals: DDP and the best baseline, which comes last.
-    """
-
-    def describe(baseline: MethodResult) -> str:
-        has_missed = baseline.rounds_to_target is None
-        return _describe_miss(baseline) if has_missed else f"took {_format_cost(baseline, comparison)}"
-
-    costs = [tables.cost_to_target(method, comparison) for method in decentralized]
-    fastest = [method for method, cost in zip(decentralized, costs, strict=True) if cost == costs[0] < math.inf]
-    goal = describe_goal(comparison)
-    if fastest:
-        opening = f"{_join_names(fastest)} reached {goal} in {_format_cost(fastest[0], comparison)}."
-    else:
-        opening = f"No decentralized method reached {goal}{_describe_partial_success(decentralized)}."
-    if not rivals:
-        return [opening, "No baseline was run."]
-    *others, best = rivals
-    sentences = [f"{format_name(ddp.name)} {describe(ddp)}." for ddp in others]
-    return [opening, *sentences, f"The best baseline, {format_name(best.name)}, {describe(best)}."]
+def rank_own_methods(standings: Standings) -> list[MethodResult]:
+    """Return the methods that are no baselines and have the most seeds: the leader, if any, then by their medians."""
+    own = [method for method in standings.methods if not method.baseline]
+    most_seeds = max((len(method.per_seed) for method in own), default=0)
+    own = [method for method in own if len(method.per_seed) == most_seeds]
+    leader = standings.find_leader(own)
+    return sorted(own, key=lambda method: (method is not leader, standings.read_median(method)))
 
 
-def _compare_scores(ranked: list[MethodResult], baselines: list[MethodResult], comparison: Comparison) -> list[str]:
-    """Return the sentences on the main score at the end, if there is no target or no method has reached it.
+def _choose_rivals(standings: Standings, comparison: Comparison) -> list[MethodResult]:
+    """Return the baselines to compare with: DDP if time decides, and last the one with the best median."""
+    if standings.column.key in COSTS:
+        return list_rivals(comparison)
+    return sorted((method for method in comparison.methods if method.baseline), key=standings.read_median)[:1]
+
+
+def _describe_failure(standings: Standings, comparison: Comparison) -> list[str]:
+    """Return a sentence if no method has reached the target, or there are no results to compare; else nothing."""
+    methods = comparison.methods
+    if comparison.script:
+        finished = [method for method in methods if method.per_seed[0].failure is None]
+        if len(finished) < 2:
+            who = f"Only {format_name(finished[0].name)}" if finished else "No variant"
+            return [f"{who} has finished a run, so there is nothing to compare."]
+        return [] if any(method.speedup for method in methods) else [f"No variant reaches {describe_goal(comparison)}."]
+    if min(map(standings.read_median, methods)) == math.inf:
+        has_finished = any(run.failure is None for method in methods for run in method.per_seed)
+        return ["No method finished in most of its seeds." if has_finished else "No run finished."]
+    if comparison.target is not None and standings.column.key not in COSTS:
+        return [f"No method reached {describe_goal(comparison)}{_describe_partial_success(methods)}."]
+    return []
+
+
+def describe_standings(
+    standings: Standings, own: Sequence[MethodResult], rivals: Sequence[MethodResult], comparison: Comparison
+) -> list[str]:
+    """Return a sentence on the decentralized methods, and one on how the first of them does against each rival.
 
     Args:
-        ranked: the decentralized methods that have a score, the best first.
-        baselines: the baseline with the best score, if any has one.
+        own: as `rank_own_methods` returns them.
+        rivals: baselines; the one with the best median comes last.
     """
-    column = select_scores(comparison)[0]
-    sentences = []
-    if comparison.target is not None:
-        seeds = _describe_partial_success(comparison.methods)
-        sentences.append(f"No method reached {describe_goal(comparison)}{seeds}.")
-    if ranked:
-        score = _format_score(ranked[0], column)
-        winners = _join_names([method for method in ranked if _format_score(method, column) == score])
-        sentences.append(f"Best {column.noun} {_describe_end(comparison)}: {score}, by {winners}.")
-    else:
-        sentences.append("No decentralized method finished." if baselines else "No run finished.")
-    if baselines:
-        name, score = format_name(baselines[0].name), _format_score(baselines[0], column)
-        sentences.append(f"The best baseline, {name}, ends at {score if ranked else f'{column.noun} {score}'}.")
-    sentences += _describe_further_result(ranked, comparison)[:1]
-    if ranked and _format_score(ranked[-1], column) != _format_score(ranked[0], column):
-        name, score = format_name(ranked[-1].name), _format_score(ranked[-1], column)
-        sentences.append(f"The worst, {name}, ends at {score}.")
-    return sentences[:3]
+    if not own:
+        return ["Only baselines were run."]
+    first = own[0]
+    opening, subject = _describe_own_methods(standings, own, comparison)
+    sentences = [opening]
+    baselines = sum(method.baseline for method in standings.methods)
+    for rival in rivals:
+        title = "the best baseline, " if rival is rivals[-1] and baselines > 1 else ""
+        name = f"{title}{format_name(rival.name)}"
+        if has_hardly_begun(rival, comparison) and standings.beats(first, rival):
+            sentences.append(f"{subject} is ahead of {name}, which has barely started to learn.")
+        else:
+            sentences.append(f"{subject} {describe_outcome(standings, first, rival, name)}.")
+        subject = "It"
+    return sentences if rivals or standings.column.key not in COSTS else [*sentences, "No baseline was run."]
 
 
-def _describe_further_result(ranked: list[MethodResult], comparison: Comparison) -> list[str]:
-    """Return a sentence on each of `_FURTHER_RESULTS` that the table has, and in which the methods differ."""
-    columns = {column.key: column for column in select_columns(comparison)}
-    sentences = []
-    for key, (choose, sentence) in _FURTHER_RESULTS.items():
-        methods = comparison.methods if key == "final_sharpness" else ranked
-        values = {method.name: value for method in methods if key in columns and (value := getattr(method, key))}
-        if len(set(values.values())) < 2:
+def _describe_own_methods(standings: Standings, own: Sequence[MethodResult], comparison: Comparison) -> tuple[str, str]:
+    """Return a sentence on the decentralized methods, and the words by which the next one names the first of them."""
+    first, *others = own
+    name = format_name(first.name)
+    column = standings.column
+    measure = describe_measure(column, comparison)
+    if standings.read_median(first) == math.inf:
+        failure = f"reached {describe_goal(comparison)}{_describe_partial_success(own)}"
+        return f"No decentralized method {failure if column.key in COSTS else 'finished'}.", name
+    if tied := [other for other in others if not standings.beats(first, other)]:
+        second = f"{len(tied)} others" if len(tied) > 1 else format_name(tied[0].name)
+        return f"{name} and {second} tie in {measure}.", name
+    if others:
+        lead = describe_lead(standings, first, others[0])
+        field = ", excluding baselines" if any(method.baseline for method in standings.methods) else ""
+        title = f"Fastest to {describe_goal(comparison)}" if column.key in COSTS else f"Best {measure}"
+        return f"{title}{field}: {name} ({lead}).", "It"
+    if column.key not in COSTS:
+        return f"{name} has {column.noun} {_format_value(first, column)} {_describe_end(comparison)}.", "It"
+    if comparison.target is None:
+        return f"Speed-ups are in {measure}.", name
+    return f"{name} reached {describe_goal(comparison)} in {_format_cost(first, comparison)}.", "It"
+
+
+def _describe_variants(
+    standings: Standings, own: Sequence[MethodResult], rivals: Sequence[MethodResult], comparison: Comparison
+) -> list[str]:
+    """Say of the fastest variants of a script, in a sentence each, how they do against the baseline."""
+    opening = "Per step" if comparison.target is None else f"To reach {describe_goal(comparison)}"
+    sentences = [
+        f"{opening}, {format_name(method.name)} {describe_outcome(standings, method, rival, format_name(rival.name))}."
+        for method in own
+        for rival in rivals[-1:]
+    ]
+    if len(sentences) <= _MOST_SENTENCES:
+        return sentences or ["No variant has as many repetitions as the baseline."]
+    shown = _MOST_SENTENCES - 1
+    return [*sentences[:shown], f"The table has {len(sentences) - shown} more variants."]
+
+
+def _describe_further_result(comparison: Comparison) -> list[str]:
+    """Return a sentence on the first of `_FURTHER_RESULTS` in which one method is shown to be the best, if any."""
+    known = {column.key: column for column in select_columns(comparison)}
+    for key, (better, sentence) in _FURTHER_RESULTS.items():
+        if key not in known:
             continue
-        if key != "bytes_per_node" or values.get(ranked[0].name, 0) > _NOTABLE_FACTOR * min(values.values()):
-            method = next(each for each in methods if values.get(each.name) == choose(values.values()))
-            value = _format_score(method, columns[key])
-            score = _format_score(method, select_scores(comparison)[0])
-            sentences.append(sentence.format(name=format_name(method.name), value=value, score=score))
-    return sentences
-
-
-def _rank(methods: Sequence[MethodResult], column: Column) -> list[MethodResult]:
-    """Return the methods that have a value in a column, the best first."""
-    known = [method for method in methods if read_value(method, column) is not None]
-    return sorted(known, key=lambda method: read_value(method, column) or 0.0, reverse=column.better == "higher")
+        column = replace(known[key], better=better)
+        if leader := find_best(comparison, [column])[0]:
+            standings = Standings(comparison.methods, column)
+            second = min((method for method in comparison.methods if method is not leader), key=standings.read_median)
+            return [sentence.format(name=format_name(leader.name), lead=describe_lead(standings, leader, second))]
+    return []
 
 
 def _describe_end(comparison: Comparison) -> str:
@@ -192,19 +216,13 @@ def _describe_end(comparison: Comparison) -> str:
     return f"after {comparison.rounds:,} rounds"
 
 
-def _join_names(methods: Sequence[MethodResult]) -> str:
-    """Join the names of methods as `a and b`, or as `a and 2 others`."""
-    first, *others = (format_name(method.name) for method in methods)
-    return f"{first} and {len(others)} others" if len(others) > 1 else " and ".join([first, *others])
-
-
 def _describe_partial_success(methods: Sequence[MethodResult]) -> str:
     """Return ` in most of its seeds` if one of some methods reached the target at some seed, and else nothing."""
     has_success = any(run.rounds_to_target is not None for method in methods for run in method.per_seed)
     return " in most of its seeds" if has_success else ""
 
 
-def _format_score(method: MethodResult, column: Column) -> str:
+def _format_value(method: MethodResult, column: Column) -> str:
     return format_value(column.quantity, read_value(method, column))
 
 
@@ -213,10 +231,3 @@ def _format_cost(method: MethodResult, comparison: Comparison) -> str:
     if comparison.clock == "none":
         return f"{format_value(in_rounds, method.rounds_to_target)} rounds"
     return f"{format_value(in_seconds, method.seconds_to_target)} of {CLOCKS[comparison.clock]}"
-
-
-def _describe_miss(method: MethodResult) -> str:
-    """Say that a method did not reach the target, and in how many seeds unless in all."""
-    missing = count_missing(method, "rounds_to_target").total()
-    seeds = len(method.per_seed)
-    return f"did not reach it in {missing} of {seeds} seeds" if missing < seeds else "did not reach it"

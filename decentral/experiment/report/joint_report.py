@@ -29,13 +29,14 @@ from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.saturation import Saturation, build_saturation_grids, find_saturations
 from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
 from decentral.experiment.report.series import read_series
+from decentral.experiment.report.standings import select_credible
 from decentral.experiment.report.sweep_verdict import build_sweep_verdict
 from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
 from decentral.experiment.report.swept_names import unify_names
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
-from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings
+from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings, verify_inputs
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.sweep.cells import SEED, format_setting
 from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, hold_lock
@@ -143,16 +144,23 @@ class JointReport:
             figures=[(title, Markup(render_svg(picture, name, title))) for name, title, picture in figures],
             left_out=left_out + len(self.saturations[MOST_PANELS:]),
             grids=grids,
-            verdicts={point.title: _describe_point(point) for point in self.points},
+            verdicts=self.describe_points(),
         )
 
+    def describe_points(self) -> dict[str, list[str]]:
+        """Return the sentences on each point, by its title."""
+        credible = select_credible([point.comparison for point in self.points])
+        return {point.title: _describe_point(point, flag) for point, flag in zip(self.points, credible, strict=True)}
 
-def _describe_point(point: Point) -> list[str]:
+
+def _describe_point(point: Point, is_credible: bool) -> list[str]:
     """Return the verdict of one comparison, its caveats, its network, how its methods were tuned, and their notes."""
     verdict = build_verdict(point.comparison)
     caveats = [caveat.text for caveat in verdict.caveats]
     setup = [*list_network_lines(point.comparison), *describe_tuning(point.comparison)]
     notes = dict.fromkeys(f"{note}." for method in point.comparison.methods for note in method.notes)
+    if verdict.has_winner and not is_credible:
+        return ["No difference shown: among this many comparisons, chance explains such a lead.", *setup, *notes]
     return [verdict.answer, *caveats, *setup, *notes]
 
 
@@ -171,7 +179,7 @@ def read_joint_report(folders: Sequence[Path]) -> JointReport:
     found = zip(joint.comparisons.items(), find_differences(settings), settings, strict=True)
     points = [Point(title, _fill_network(values, each), each, own) for (title, each), values, own in found]
     commands = {title: comparison.command for title, comparison in joint.comparisons.items()}
-    pooled = pool_seeds(points)
+    pooled = pool_seeds(verify_inputs(points, is_sweep=False))
     if "nodes" in pooled[0].values:
         pooled.sort(key=lambda point: point.comparison.nodes)
     return JointReport(joint.folder, pooled, commands)
@@ -206,7 +214,8 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
         title, reason = next(iter(missing.items()))
         raise ConfigError(f"no cell in {folder.path} has finished; {title}: {reason}")
     plan = folder.plan
-    return JointReport(folder.path, pool_seeds(points), {"": plan.command}, plan.experiment, missing, noises)
+    pooled = pool_seeds(verify_inputs(points, is_sweep=True))
+    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises)
 
 
 def write_sweep_report(folder: Path, results: Sequence[str] = ()) -> tuple[JointReport, Path]:

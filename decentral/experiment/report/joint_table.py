@@ -16,6 +16,7 @@ from decentral.experiment.report.columns import Column, select_scores
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
 from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.scopes import join_scopes
+from decentral.experiment.report.standings import select_credible
 from decentral.experiment.report.tables import Cell, Row
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
@@ -64,8 +65,10 @@ class JointComparison:
         """Return a row for each method of any of the comparisons, with the baselines last."""
         columns = []
         is_baseline = {}
-        for comparison in self.comparisons.values():
-            pairs = zip(tables.list_methods(comparison), tables.build_rows(comparison), strict=True)
+        comparisons = [*self.comparisons.values()]
+        for comparison, is_credible in zip(comparisons, select_credible(comparisons), strict=True):
+            rows = tables.build_rows(comparison, marks_best=is_credible)
+            pairs = zip(tables.list_methods(comparison), rows, strict=True)
             # A row starts with the cells of the scores, so an index among the scores is also an index into the row.
             shown = [select_scores(comparison).index(column) for column in self._scores]
             entries = {method.name: _build_entry(method, row, self._scores, shown) for method, row in pairs}

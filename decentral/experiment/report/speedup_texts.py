@@ -1,4 +1,4 @@
-"""Speed-ups in words, for the cells of tables and for the verdict."""
+"""Speed-ups in words, for the cells of tables."""
 
 from decentral.experiment.report.missing_values import NOT_REACHED, describe_missing
 from decentral.experiment.report.quantities import (
@@ -9,7 +9,7 @@ from decentral.experiment.report.quantities import (
     in_times,
 )
 from decentral.experiment.results.method_result import MethodResult, Speedup
-from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
+from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS, MARGIN
 
 NOTE = (
     f"Below each speed-up is its {CONFIDENCE:.0%} confidence interval, which requires {FEWEST_PAIRS} seeds. A tie "
@@ -23,8 +23,11 @@ def describe_interval(method: MethodResult, speedup: Speedup | None) -> str:
         return ""
     if speedup.pairs < FEWEST_PAIRS:
         return f"too few {method.run_kind}s" if len(method.per_seed) > 1 else ""  # the caption names single runs
-    interval = format_interval(speedup)
-    return f"{interval}\ntie" if speedup.finding == "no difference shown" else interval
+    interval = _format_interval(speedup)
+    if speedup.finding != "no difference shown":
+        return interval
+    is_tie = (speedup.low or 0.0) <= MARGIN and (speedup.high is None or speedup.high >= 1 / MARGIN)
+    return f"{interval}\n{'tie' if is_tie else 'not shown'}"
 
 
 def describe_efficiency_interval(method: MethodResult) -> str:
@@ -44,24 +47,7 @@ def describe_missing_speedup(method: MethodResult, speedup: Speedup | None) -> s
     return f"{format_name(speedup.over)} {NOT_REACHED}"
 
 
-def describe_outcome(speedup: Speedup, baseline: str) -> str:
-    """Return the predicate of a sentence about a method, such as `is 2.10x as fast as ddp (95% CI 1.90 – 2.75)`.
-
-    Args:
-        speedup: must have a median.
-        baseline: the words that name the baseline in the sentence.
-    """
-    times = format_value(in_times, speedup.median)
-    if speedup.pairs < FEWEST_PAIRS:
-        return f"is {times} as fast as {baseline}"
-    interval = f"{CONFIDENCE:.0%} CI {format_interval(speedup)}"
-    if speedup.finding == "faster":
-        return f"is {times} as fast as {baseline} ({interval})"
-    verb = "is slower than" if speedup.finding == "slower" else "ties with"
-    return f"{verb} {baseline} ({times}; {interval})"
-
-
-def format_interval(speedup: Speedup) -> str:
+def _format_interval(speedup: Speedup) -> str:
     """Format the interval of a speed-up that has enough pairs for one."""
     ends = [end for end in (speedup.low, speedup.high) if end is not None]
     return format_ends(in_times, ends) if len(ends) == 2 else f"more than {format_value(in_times, ends[0])}"

@@ -1,20 +1,41 @@
-"""The verdict of a sweep, or of several comparisons: at which values the experiment's measure is best and worst."""
+"""The verdict of a sweep, or of several comparisons: where a method beats its baselines, and which is best of all.
 
-from collections.abc import Callable, Mapping, Sequence
+The methods of all points form one contest, which `headline.py` puts into words as it does for a single comparison.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from math import inf
+from typing import NamedTuple
 
-from decentral.experiment.report.columns import Column
-from decentral.experiment.report.estimates import Estimate, EstimateRow, EstimateTable
+from decentral.experiment.report.estimates import EstimateRow, EstimateTable
+from decentral.experiment.report.fairness import has_hardly_begun
 from decentral.experiment.report.grids import format_values
-from decentral.experiment.report.headline import build_verdict, describe_goal
-from decentral.experiment.report.quantities import format_name, format_value, to_printable
-from decentral.experiment.report.verdict import Caveat, Verdict
+from decentral.experiment.report.headline import (
+    build_verdict,
+    describe_goal,
+    describe_measure,
+    describe_standings,
+    rank_own_methods,
+)
+from decentral.experiment.report.outcomes import COSTS, describe_outcome
+from decentral.experiment.report.quantities import format_name, to_printable
+from decentral.experiment.report.standings import TIME, Standings, select_credible, select_measure
+from decentral.experiment.report.verdict import MOMENTUM, UNTUNED, Caveat, Verdict
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.contest import LEVEL, SIDE_LEVEL
+from decentral.experiment.results.method_result import MethodResult
+from decentral.experiment.results.obstacles import list_obstacles
 from decentral.experiment.results.pooling import Point
 
-Locate = Callable[[EstimateRow], str]
-"""Returns the words for the point of a row."""
 
-_WORST = "Its worst is"
+class _Entry(NamedTuple):
+    """A method at one point, and its name with the point's values, such as `dsgd at nodes=4`."""
+
+    comparison: Comparison
+    method: MethodResult
+    name: str
 
 
 def build_sweep_verdict(
@@ -35,93 +56,102 @@ def build_sweep_verdict(
         for caveat in verdict.caveats
     ]
     if len(points) == 1:
-        only = verdicts[points[0].title]
-        return Verdict(only.sentences, caveats, only.names)
+        return replace(verdicts[points[0].title], caveats=caveats)
     locate = partial(_locate, keys=table.list_varying_keys(), folders=() if is_sweep else points)
-    names = {name for row in table.rows for name in (format_name(row.method), locate(row))}
-    names |= {name for verdict in verdicts.values() for name in verdict.names}
-    sentences = _describe_results(points, table, locate)
-    return Verdict(sentences, caveats, sorted(names), [each for each in sentences if each.startswith(_WORST)])
-
-
-def _describe_results(points: Sequence[Point], table: EstimateTable, locate: Locate) -> list[str]:
-    """Return the sentences on the speed-ups if there are any, else on the costs of the target, else on the scores."""
-    columns = {column.key: column for column in table.columns}
-    goals = {describe_goal(point.comparison) for point in points}
-    goal = goals.pop() if len(goals) == 1 else "the target"
     rows = [row for row in table.rows if not row.is_limit]
-    own = [row for row in rows if not row.baseline]
-    cost = next((columns[key] for key in ("seconds_to_target", "rounds_to_target") if key in columns), None)
+    methods = [(point.comparison, method) for point in points for method in point.comparison.methods]
+    entries = [
+        _Entry(*pair, f"{format_name(row.method)} {locate(row)}") for pair, row in zip(methods, rows, strict=True)
+    ]
+    names = {name for row in rows for name in (format_name(row.method), locate(row))}
+    names |= {name for verdict in verdicts.values() for name in verdict.names}
+    whole = _join(entries)
+    if whole is not None:
+        caveats += _list_further_caveats(whole, caveats)
+    if obstacles := list_obstacles([entry.method for entry in entries]):
+        return Verdict([f"No difference shown in the {len(points)} comparisons.", *obstacles], caveats, sorted(names))
+    within = _describe_speedups(points, entries)
+    has_rivals = any(len(point.comparison.methods) > 1 for point in points)
+    across = _describe_whole(points, whole, SIDE_LEVEL if has_rivals else LEVEL)
+    sentences = [*within, *across[:1]] if within else across
+    return Verdict(sentences, caveats, sorted(names), optional=within[1:])
+
+
+def _join(entries: Sequence[_Entry]) -> Comparison | None:
+    """Return one comparison of the methods of all points; None if the points do not have one goal and one clock."""
+    comparisons = [entry.comparison for entry in entries]
+    if len({(describe_goal(each), each.score, each.clock) for each in comparisons}) > 1:
+        return None
+    # Speed-ups and efficiencies refer to each point's own baselines, so they do not compare points.
+    plain = {"speedup": None, "over_ddp": None, "over_one_node": None, "over_limit": None}
+    distinct: dict[object, MethodResult] = {}
+    for _, method, name in entries:
+        # A baseline that no swept key affects has the same runs at each point.
+        runs = [run.model_copy(update={"efficiency": None}) for run in method.per_seed]
+        results = tuple((run.seed, run.final_test_loss, run.seconds) for run in runs)
+        key = (method.name, results) if method.baseline else name
+        distinct.setdefault(key, method.model_copy(update=plain | {"name": name, "per_seed": runs}))
+    return comparisons[0].model_copy(update={"methods": [*distinct.values()], "limit": None})
+
+
+def _list_further_caveats(whole: Comparison, known: Sequence[Caveat]) -> list[Caveat]:
+    """Return what only the comparison across points shows: that nothing was tuned, or only one side has momentum."""
+    topics = {UNTUNED, MOMENTUM} - {caveat.topic for caveat in known}
+    return [caveat for caveat in build_verdict(whole).caveats if caveat.topic in topics]
+
+
+def _describe_whole(points: Sequence[Point], whole: Comparison | None, level: float) -> list[str]:
+    """Return the sentences on the methods of all points together, if they differ by more than chance at `level`."""
+    data = [{key: value for key, value in point.settings.items() if key.startswith("data.")} for point in points]
+    if whole is None or any(each != data[0] for each in data):
+        return ["The comparisons differ in their data, target or clock, so they are not ranked."]
+    standings = Standings(whole.methods, select_measure(whole))
+    has_one_length = len({(point.comparison.rounds, point.comparison.budget_s) for point in points}) == 1
+    measure = describe_measure(standings.column, whole)
+    if standings.contest.chance > level:
+        sentences = [f"No difference shown in {measure} across the comparisons."]
+    else:
+        rivals = sorted((method for method in whole.methods if method.baseline), key=standings.read_median)[:1]
+        sentences = describe_standings(standings, rank_own_methods(standings), rivals, whole)
+    if has_one_length or standings.column.key in COSTS:
+        return sentences
+    return [sentence.replace(measure, f"final {standings.column.noun}") for sentence in sentences]
+
+
+def _describe_speedups(points: Sequence[Point], entries: Sequence[_Entry]) -> list[str]:
+    """Return the sentences on the speed-ups over each point's best baseline; nothing if there are none."""
     # A single node does not communicate, so its speed-up over a baseline says nothing about a method.
-    alone = [point.values for point in points if point.comparison.nodes == 1]
-    connected = [row for row in rows if row.values not in alone]
-    speedup = columns.get("speedup_vs_best")
-    if speedup and _rank([row for row in connected if not row.baseline], speedup):
-        field = "on several nodes" if alone else "of all"
-        return _describe_speedups(connected, speedup, cost, goal, field, locate)
-    if not table.columns:
-        return ["No run finished."]
-    column = cost or table.columns[0]
-    opening = f"Best {column.noun}"
-    if cost:
-        opening = f"{'Fewest rounds' if cost.key == 'rounds_to_target' else 'Shortest time'} to {goal}"
-    failure = f"No decentralized method {f'reached {goal}' if cost else 'finished'}."
-    sentences = _describe_range(own, column, opening, locate) or [failure]
-    baselines = _rank([row for row in rows if row.baseline], column)[:1]
-    return sentences + [f"Best baseline: {_describe_row(row, column, locate)}." for row in baselines]
-
-
-def _describe_speedups(
-    rows: Sequence[EstimateRow], speedup: Column, cost: Column | None, goal: str, field: str, locate: Locate
-) -> list[str]:
-    """Return the sentences on the speed-ups of some rows.
-
-    Args:
-        cost: has the times to a target, if there is one.
-        field: words for the rows, such as `of all`.
-    """
-    own = [row for row in rows if not row.baseline]
-    sentences = _describe_range(own, speedup, "Highest speed-up over the best baseline", locate)
-    if cost is None or not _rank(rows, cost):
-        return [*sentences, f"Speed-ups are in time to {goal}."]
-    # A speed-up may be highest where the baseline is worst, as at a learning rate that does not suit it.
-    fastest = _rank(rows, cost)[0]
-    if fastest.method != _rank(own, speedup)[0].method:
-        return [*sentences, f"Fastest {field} to {goal}: {_describe_row(fastest, cost, locate)}."]
-    seconds = format_value(cost.quantity, _read(fastest, cost))
-    return [*sentences, f"It is the fastest {field} to {goal}: {seconds} {locate(fastest)}."]
-
-
-def _describe_range(rows: Sequence[EstimateRow], column: Column, opening: str, locate: Locate) -> list[str]:
-    """Return a sentence on the best row, and one on its method's worst row; nothing if no row has a value."""
-    ranked = _rank(rows, column)
-    if not ranked:
+    compared = [entry for entry in entries if entry.comparison.nodes > 1 and not entry.method.baseline]
+    compared = [entry for entry in compared if entry.method.speedup is not None]
+    if not compared:
         return []
-    sentences = [f"{opening}: {_describe_row(ranked[0], column, locate)}."]
-    same_method = [row for row in rows if row.method == ranked[0].method]
-    if lacking := [row for row in same_method if _read(row, column) is None]:
-        others = f" and in {len(lacking) - 1} more cell{'s' * (len(lacking) > 2)}" if len(lacking) > 1 else ""
-        sentences.append(f"It has no result {locate(lacking[0])}{others}.")
-    elif len(same_method) > 1:
-        worst = _rank(same_method, column)[-1]
-        value = format_value(column.quantity, _read(worst, column))
-        sentences.append(f"{_WORST} {value}, {locate(worst)}.")
-    return sentences
+    comparisons = [point.comparison for point in points]
+    credible = {
+        id(each) for each, is_credible in zip(comparisons, select_credible(comparisons), strict=True) if is_credible
+    }
+    firsts: dict[int, _Entry] = {}  # of each point, the method with the highest speed-up
+    for entry in sorted(compared, key=_read_speedup, reverse=True):
+        firsts.setdefault(id(entry.comparison), entry)
+    shown = [entry for key, entry in firsts.items() if key in credible]
+    wins = [entry for entry in shown if entry.method.speedup and entry.method.speedup.finding == "faster"]
+    losses = [entry for entry in shown if entry.method.speedup and entry.method.speedup.finding == "slower"]
+    if not wins and not losses:
+        return ["No comparison shows a difference from its best baseline."]
+    comparison, method, name = (wins or losses)[0]
+    assert method.speedup is not None
+    rival = next(each for each in comparison.methods if each.name == method.speedup.over)
+    outcome = describe_outcome(Standings(comparison.methods, TIME), method, rival, "the best baseline there")
+    if wins and has_hardly_begun(rival, comparison):
+        outcome = "is ahead of the best baseline there, which has barely started to learn"
+    total = f"{len(firsts)} comparison{'s' * (len(firsts) > 1)}"
+    tally = f"Decentralized methods win {len(wins)} of {total}, and baselines {len(losses)}."
+    return [f"{name} {outcome}.", tally]
 
 
-def _read(row: EstimateRow, column: Column) -> float | None:
-    return row.estimates.get(column.key, Estimate()).median
-
-
-def _rank(rows: Sequence[EstimateRow], column: Column) -> list[EstimateRow]:
-    """Return the rows that have a value in a column, the best first."""
-    known = [row for row in rows if _read(row, column) is not None]
-    return sorted(known, key=lambda row: _read(row, column) or 0.0, reverse=column.better == "higher")
-
-
-def _describe_row(row: EstimateRow, column: Column, locate: Locate) -> str:
-    value = format_value(column.quantity, _read(row, column))
-    return f"{value}, by {format_name(row.method)} {locate(row)}"
+def _read_speedup(entry: _Entry) -> float:
+    """Return the median speed-up; it is infinite where only the baseline has missed the target."""
+    speedup = entry.method.speedup
+    return inf if speedup is None or speedup.median is None else speedup.median
 
 
 def _locate(row: EstimateRow, keys: Sequence[str], folders: Sequence[Point]) -> str:

@@ -4,9 +4,9 @@
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decentral.experiment.report.best_values import find_best
 from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
 from decentral.experiment.report.fairness import describe_early_rivals
 from decentral.experiment.report.missing_values import count_missing, describe_failures, describe_missing
@@ -21,6 +21,7 @@ from decentral.experiment.report.quantities import (
     to_printable,
 )
 from decentral.experiment.report.script_texts import describe_script_runs
+from decentral.experiment.report.standings import find_best
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult
@@ -119,10 +120,10 @@ def format_rate(trial: Candidate | TuningResult) -> str:
     return f"x{trial.lr:g}" if trial.is_factor else f"{trial.lr:g}"
 
 
-def build_rows(comparison: Comparison, columns: list[Column] | None = None) -> list[Row]:
+def build_rows(comparison: Comparison, columns: list[Column] | None = None, *, marks_best: bool = True) -> list[Row]:
     """Build the table's rows in the order of `list_methods`; by default with all columns."""
     columns = columns or select_columns(comparison)
-    bests = [find_best(comparison.methods, column) for column in columns]
+    bests = find_best(comparison, columns) if marks_best else [None] * len(columns)
     return [_build_row(method, columns, bests) for method in list_methods(comparison)]
 
 
@@ -198,7 +199,7 @@ def build_full_caption(comparison: Comparison) -> str:
     return " ".join([build_caption(comparison), *notes])
 
 
-def _build_row(method: MethodResult, columns: list[Column], bests: list[MethodResult | None]) -> Row:
+def _build_row(method: MethodResult, columns: list[Column], bests: Sequence[MethodResult | None]) -> Row:
     cells = [_build_cell(method, column, is_best=method is best) for column, best in zip(columns, bests, strict=True)]
     failures = [f"{method.run_kind} {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure]
     name = format_name(method.name)

@@ -1,7 +1,8 @@
 """A verdict: the answer to an experiment's question, and the caveats that go with it.
 
 `headline.py` builds that of a comparison, and `sweep_verdict.py` that of many. A terminal shows at most `MOST_LINES`
-lines, which name only the topics of the caveats. The report and `--json` have all of it.
+lines. The last one says if nothing was tuned or only one side has momentum, and names the topics of the other caveats.
+The report and `--json` have all of it.
 """
 
 from collections.abc import Sequence
@@ -12,6 +13,11 @@ from typing import NamedTuple
 from decentral.experiment.report.console import PIPE_WIDTH
 
 MOST_LINES = 4
+UNTUNED = "untuned"
+MOMENTUM = "momentum"
+_SPELLED_OUT = {UNTUNED: "Nothing was tuned here.", MOMENTUM: "Only one side has momentum."}
+"""The caveats that may explain a whole gain, by their topic."""
+_UNBROKEN_DASH = "\N{NO-BREAK SPACE}–\N{NO-BREAK SPACE}"
 _NAME_WIDTHS = (48, 36, 28, 20, 12)
 """Lengths to which names are cut, one after the other, until an answer fits."""
 
@@ -30,12 +36,14 @@ class Verdict:
     Attributes:
         names: the texts of any length in the sentences, such as labels of methods, which a terminal may abbreviate.
         optional: the sentences that a terminal leaves out before it abbreviates names.
+        has_winner: whether a sentence says that one method is better than another.
     """
 
     sentences: Sequence[str]
     caveats: Sequence[Caveat] = ()
     names: Sequence[str] = ()
     optional: Sequence[str] = ()
+    has_winner: bool = False
 
     @property
     def answer(self) -> str:
@@ -47,12 +55,17 @@ class Verdict:
         return {"verdict": self.answer, "caveats": [caveat.text for caveat in self.caveats]}
 
     def format_lines(self) -> list[str]:
-        """Return at most `MOST_LINES` lines of `PIPE_WIDTH` characters; the last has the topics of any caveats."""
+        """Return at most `MOST_LINES` lines of `PIPE_WIDTH` characters; the last sums up any caveats."""
         if not self.caveats:
             return self._fit_answer(MOST_LINES)
-        topics = ", ".join(dict.fromkeys(caveat.topic for caveat in self.caveats))
-        last = wrap(f"Caveats in the report: {topics}.", PIPE_WIDTH, max_lines=1, placeholder=" …")
-        return [*self._fit_answer(MOST_LINES - 1), *last]
+        return [*self._fit_answer(MOST_LINES - 1), self._summarize_caveats()]
+
+    def _summarize_caveats(self) -> str:
+        topics = dict.fromkeys(caveat.topic for caveat in self.caveats)
+        spelled_out = [sentence for topic, sentence in _SPELLED_OUT.items() if topic in topics]
+        others = ", ".join(topic for topic in topics if topic not in _SPELLED_OUT)
+        line = " ".join([*spelled_out, f"Caveats in the report: {others}."] if others else spelled_out)
+        return line if len(line) <= PIPE_WIDTH else " ".join([*spelled_out, "The report has more caveats."])
 
     def _fit_answer(self, line_count: int) -> list[str]:
         """Begin a line with each sentence if there is room; else run them together, omit some, abbreviate names."""
@@ -74,4 +87,5 @@ class Verdict:
 
 
 def _wrap(text: str) -> list[str]:
-    return wrap(text, PIPE_WIDTH, break_on_hyphens=False)
+    lines = wrap(text.replace(" – ", _UNBROKEN_DASH), PIPE_WIDTH, break_on_hyphens=False)
+    return [line.replace(_UNBROKEN_DASH, " – ") for line in lines]

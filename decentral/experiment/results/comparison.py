@@ -101,6 +101,8 @@ class Comparison(Document):
     models: int = 1
     """Number of different models among the nodes."""
     versions: dict[str, str]
+    inputs: dict[str, str] | None = None
+    """Fingerprints of the data and the code, by name; null for a script, and in older documents."""
     network: Network | None = None
     """Null without a network lab or emulated links: links are then as fast as the machine's."""
     links: Links | None = None

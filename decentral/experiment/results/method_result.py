@@ -106,6 +106,11 @@ class SeedResult(Document):
     """Scripts only: bytes that the busiest rank sends in a step."""
     step_s: float | None = None
     """Scripts without a target only: seconds per step of the slowest rank, by which the variants are compared."""
+    cpu_wait: float | None = None
+    """Share of the training time in which a rank was ready to compute but had no core, at the rank where it is highest.
+    Null in simulations, for failed runs, and in older documents."""
+    unverified: str | None = None
+    """Why the run is not known to have the same data and code as the others; no verdict then names a winner."""
 
 
 class RepulsionSettings(Document):
@@ -137,7 +142,8 @@ class Speedup(Document):
     pairs: int
     """Number of seeds that were compared."""
     finding: Finding
-    """What the interval shows; `no difference shown` if it includes 1, or comes within 2 % of it."""
+    """What is shown. It is `no difference shown` if the interval includes 1 or comes within 2 % of it, if chance
+    explains such a result among so many methods, or if a run lacked processor time or is `unverified`."""
 
 
 class MethodResult(Document):
@@ -156,6 +162,8 @@ class MethodResult(Document):
     """Number of nodes that have trained, if the method has fewer than the comparison."""
     recipe: Recipe | None = None
     """Null for a script, and in older documents."""
+    script_momentum: float | None = None
+    """Scripts only: the largest momentum of the optimizer and the method, inner or outer; null in older documents."""
     notes: tuple[str, ...] = ()
     """How the method differs from its paper, or changes the optimizer; empty in older documents."""
     consensus_step: float | None = None
@@ -227,6 +235,12 @@ class MethodResult(Document):
     def has_averaged_model(self) -> bool:
         """False if nodes keep separate models; the final scores are then means over the nodes."""
         return all(run.has_averaged_model for run in self.per_seed)
+
+    @property
+    def has_momentum(self) -> bool | None:
+        """Whether the optimizer or the method has momentum; None if that was not recorded."""
+        momentum = max(self.recipe.momentum, self.recipe.outer_momentum) if self.recipe else self.script_momentum
+        return None if momentum is None else momentum > 0
 
     @property
     def has_arrived(self) -> bool:

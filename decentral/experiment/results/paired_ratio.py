@@ -37,7 +37,7 @@ class PairedRatio:
 
     @property
     def finding(self) -> Finding:
-        """What the ratio shows: `faster` if the method costs less than the baseline."""
+        """What the ratio shows, if this is the only pair that was looked at; among many, ask a `Contest`."""
         if self.low > MARGIN:
             return "faster"
         return "slower" if self.high < 1 / MARGIN else "no difference shown"
@@ -52,14 +52,10 @@ def compare_pairs(costs: Sequence[float | None], baseline: Sequence[float | None
     whatever their distribution is. For two equal methods, it excludes 1 in at most 5 of 100 comparisons. A bootstrap
     would be too narrow for few pairs: with five pairs, it finds a difference between equal methods in 1 of 16 cases.
     """
-    ratios = sorted(_divide(baseline_cost, cost) for cost, baseline_cost in zip(costs, baseline, strict=True))
-    pairs = len(ratios)
-    if not pairs:
+    ratios = [divide_costs(baseline_cost, cost) for cost, baseline_cost in zip(costs, baseline, strict=True)]
+    if not ratios:
         raise ValueError("no pairs to compare")
-    outside = count_outside(pairs)
-    low, high = (ratios[outside - 1], ratios[-outside]) if outside else (0.0, inf)
-    middle = median(ratios)
-    return PairedRatio(middle if middle < inf else median_low(ratios), low, high, pairs)
+    return _summarize(ratios, lowest=0.0)
 
 
 def compare_runs(costs: Mapping[int, float | None], baseline: Mapping[int, float | None]) -> PairedRatio | None:
@@ -68,20 +64,18 @@ def compare_runs(costs: Mapping[int, float | None], baseline: Mapping[int, float
     return compare_pairs([costs[run] for run in shared], [baseline[run] for run in shared]) if shared else None
 
 
-def is_lower(values: Mapping[int, float | None], others: Mapping[int, float | None], margin: float = 1.0) -> bool:
-    """Return whether values are lower than others at so many of their common seeds that a difference is shown.
+def compare_differences(costs: Mapping[int, float | None], baseline: Mapping[int, float | None]) -> PairedRatio | None:
+    """Do as `compare_runs` with baseline - method in place of the ratio, for scores, which may be negative."""
+    differences = [_subtract(baseline[run], costs[run]) for run in costs.keys() & baseline.keys()]
+    return _summarize(differences, lowest=-inf) if differences else None
 
-    This is the test of `compare_pairs`, also for values that may be negative. None is higher than any number.
 
-    Args:
-        margin: factor by which a value must be lower, for positive values.
-    """
-
-    def wins(value: float | None, other: float | None) -> bool:
-        return value is not None and (other is None or value * margin < other)
-
-    outcomes = [wins(values[seed], others[seed]) for seed in values.keys() & others.keys()]
-    return outcomes.count(False) < count_outside(len(outcomes))
+def _summarize(values: Sequence[float], lowest: float) -> PairedRatio:
+    ordered = sorted(values)
+    outside = count_outside(len(ordered))
+    low, high = (ordered[outside - 1], ordered[-outside]) if outside else (lowest, inf)
+    middle = median(ordered)
+    return PairedRatio(middle if middle < inf else median_low(ordered), low, high, len(ordered))
 
 
 def to_finite(value: float | None) -> float | None:
@@ -107,10 +101,17 @@ FEWEST_PAIRS = next(pairs for pairs in range(1, 100) if count_outside(pairs))
 """Fewest pairs that can show a difference: 6 at a confidence of 0.95."""
 
 
-def _divide(baseline: float | None, cost: float | None) -> float:
+def divide_costs(baseline: float | None, cost: float | None) -> float:
     """Return baseline / cost, where None is worse than any number."""
     if baseline == cost:
         return 1.0
     if cost is None:
         return 0.0
     return inf if baseline is None or cost == 0 else baseline / cost
+
+
+def _subtract(baseline: float | None, cost: float | None) -> float:
+    """Return baseline - cost, where None is worse than any number."""
+    if baseline == cost:
+        return 0.0
+    return (inf if baseline is None else baseline) - (inf if cost is None else cost)

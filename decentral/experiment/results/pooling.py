@@ -2,13 +2,14 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from decentral.config.topology import hide_edges
 from decentral.config.values import flatten_settings
 from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.inputs import describe_doubt, list_changes, mark_unverified
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import summarize_again
 from decentral.experiment.results.speedups import add_efficiencies, compare_with_limit
@@ -72,6 +73,30 @@ def find_differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, An
         return values
     is_strong = len({each["nodes"] * each["batch_size"] for each in settings}) == 1
     return [each | {"scaling": "strong"} for each in values] if is_strong else values
+
+
+def verify_inputs(points: Sequence[Point], *, is_sweep: bool) -> list[Point]:
+    """Return the points, with all runs marked as unverified unless they are known to have the same data and code.
+
+    The cells of a sweep that has no fingerprints at all are one result, as an older comparison is.
+    """
+    recorded = [point.comparison.inputs for point in points]
+    seen: dict[str, str] = {}
+    doubt = None
+    for inputs in recorded:
+        if not is_sweep or (inputs is None and any(recorded)) or list_changes(inputs or {}, seen):
+            doubt = doubt or describe_doubt(inputs, seen or inputs)
+        seen |= inputs or {}
+    if doubt is None:
+        return list(points)
+
+    def mark(method: MethodResult) -> MethodResult:
+        return method.model_copy(update={"per_seed": [mark_unverified(run, doubt) for run in method.per_seed]})
+
+    marked = (
+        point.comparison.model_copy(update={"methods": [*map(mark, point.comparison.methods)]}) for point in points
+    )
+    return [replace(point, comparison=summarize_again(each)) for point, each in zip(points, marked, strict=True)]
 
 
 def pool_seeds(points: Sequence[Point]) -> list[Point]:

@@ -4,14 +4,16 @@ Runs are compared by their seconds to the target, or without a target by their s
 all-reduce over a network that costs nothing, and a method's "efficiency" is its speed-up over the limit.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from math import inf
 from statistics import median
 from typing import Literal
 
+from decentral.experiment.results.contest import Contest, Costs
 from decentral.experiment.results.method_result import MethodResult, SeedResult, Speedup
-from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, compare_runs, to_finite
+from decentral.experiment.results.obstacles import list_obstacles
+from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, MARGIN, compare_runs, to_finite
 
 Cost = Literal["seconds_to_target", "rounds_to_target"]
 
@@ -47,10 +49,11 @@ def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodRe
     if best is None or all(cost is None for cost in costs):
         return list(methods)
     rivals = {"speedup": best, "over_ddp": find_ddp(methods), "over_one_node": find_one_node(methods)}
-    return [
-        method.model_copy(update={key: rival and _compare(method, rival) for key, rival in rivals.items()})
-        for method in methods
-    ]
+    compared = list(methods)
+    for key, rival in rivals.items():
+        speedups = [None] * len(methods) if rival is None else _compare(methods, rival)
+        compared = _assign(compared, key, speedups)
+    return compared
 
 
 def find_one_node(methods: Sequence[MethodResult]) -> MethodResult | None:
@@ -73,7 +76,7 @@ def add_efficiencies(methods: Sequence[MethodResult], limit: MethodResult) -> li
     """Return the methods with their speed-ups over the limit; unchanged if the limit never reached the target."""
     if all(run.seconds_to_target is None for run in limit.per_seed):
         return list(methods)
-    return [method.model_copy(update={"over_limit": _compare(method, limit)}) for method in methods]
+    return _assign(methods, "over_limit", _compare(methods, limit))
 
 
 def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[MethodResult]) -> list[MethodResult]:
@@ -98,10 +101,8 @@ def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[Met
 def compare_with_limit(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:
     """Return the methods with their speed-ups over the limit, from the efficiencies that their runs have."""
     # The costs of such runs are already relative to the limit, whose own cost is therefore 1.
-    return [
-        method.model_copy(update={"over_limit": _compare(method, limit, dict.fromkeys(read_costs(method), 1.0))})
-        for method in methods
-    ]
+    costs = {run.seed: 1.0 for method in methods for run in method.per_seed}
+    return _assign(methods, "over_limit", _compare(methods, limit, costs))
 
 
 def _add_efficiency(run: SeedResult, limits: Sequence[MethodResult]) -> SeedResult:
@@ -164,17 +165,30 @@ def read_time(run: SeedResult) -> float | None:
     return run.step_s or run.seconds_to_target
 
 
-def _compare(method: MethodResult, baseline: MethodResult, costs: Mapping[int, float] | None = None) -> Speedup | None:
-    """Return a method's speed-up over a baseline, or None without a common seed; `costs` replace the baseline's."""
-    ratio = compare_runs(read_costs(method), costs or read_costs(baseline))
-    if ratio is None:
-        return None
-    has_interval = ratio.pairs >= FEWEST_PAIRS
-    return Speedup(
-        over=baseline.name,
-        median=to_finite(ratio.median),
-        low=to_finite(ratio.low) if has_interval else None,
-        high=to_finite(ratio.high) if has_interval else None,
-        pairs=ratio.pairs,
-        finding=ratio.finding,
-    )
+def _assign(methods: Sequence[MethodResult], key: str, speedups: Sequence[Speedup | None]) -> list[MethodResult]:
+    return [method.model_copy(update={key: speedup}) for method, speedup in zip(methods, speedups, strict=True)]
+
+
+def _compare(
+    methods: Sequence[MethodResult], baseline: MethodResult, costs: Costs | None = None
+) -> list[Speedup | None]:
+    """Return each method's speed-up over a baseline, or None without a common seed; `costs` replace the baseline's."""
+    rows = [*map(read_costs, methods), costs or read_costs(baseline)]
+    contest = Contest(rows, MARGIN)
+    can_tell = not list_obstacles(methods)
+
+    def compare(index: int) -> Speedup | None:
+        ratio = compare_runs(rows[index], rows[-1])
+        if ratio is None:
+            return None
+        has_interval = ratio.pairs >= FEWEST_PAIRS
+        return Speedup(
+            over=baseline.name,
+            median=to_finite(ratio.median),
+            low=to_finite(ratio.low) if has_interval else None,
+            high=to_finite(ratio.high) if has_interval else None,
+            pairs=ratio.pairs,
+            finding=contest.compare(index, len(methods)) if can_tell else "no difference shown",
+        )
+
+    return [compare(index) for index in range(len(methods))]

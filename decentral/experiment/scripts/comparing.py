@@ -6,7 +6,6 @@ The variants take turns, so that a drift of the machine's speed affects all of t
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +22,7 @@ from decentral.experiment.scripts.document import (
 )
 from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival, summarize_steps
-from decentral.experiment.scripts.results import compute_ratios, to_candidate
+from decentral.experiment.scripts.results import add_ratios, to_candidate
 from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.tuning import VariantTuner
@@ -182,6 +181,7 @@ class ScriptComparer:
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
         variant.method = logs.method or variant.method
+        variant.momentum = variant.momentum if logs.momentum is None else logs.momentum
         variant.transport = logs.transport or variant.transport
         values = [] if target is None else logs.list_values(target, outcome.printed)
         error = outcome.error or _explain_missing_steps(logs)
@@ -198,7 +198,6 @@ class ScriptComparer:
             **summarize_steps([*logs.find("end").values()]),
             arrived_s=None if target is None else find_arrival(values, target),
             last_value=None if target is None else target.choose_worst(samples[-1][1] for samples in values),
-            other_cores=outcome.other_cores,
         )
         self._log(f"{variant.name} {label}: {_describe_run(run, target)}")
         return run
@@ -220,7 +219,7 @@ class ScriptComparer:
         measured = [variant for variant in variants if variant.runs]
         baseline = _choose_baseline(measured, is_on_graph=self._plan.graph is not None)
         ranks, hosts, cores = self._job
-        return ScriptComparison(
+        document = ScriptComparison(
             command=list(self._plan.command),
             target=None if self._plan.target is None else str(self._plan.target),
             repetitions=self._plan.repetitions,
@@ -231,10 +230,11 @@ class ScriptComparer:
             trials=self._plan.trials,
             variants=variants,
             baseline=None if baseline is None else baseline.name,
-            ratios={} if baseline is None else compute_ratios(measured, baseline, has_target),
-            notes=build_notes(variants, baseline, has_target, ceil(ranks / hosts), cores),
+            ratios={},
+            notes=build_notes(variants, baseline, has_target),
             versions=collect_versions(),
         )
+        return add_ratios(document)
 
     def write(self) -> ScriptComparison:
         """Write the results so far into the folder, and return them."""

@@ -34,8 +34,10 @@ class ScriptRun(Document):
     """Seconds of training until the last rank reached the target; null if a rank did not, or without a target."""
     last_value: float | None = None
     """Last value of the target's quantity, at the rank where it is worst."""
+    cpu_wait: float | None = None
+    """Share of the time in which a rank was ready to compute but had no core, at the rank where it is highest."""
     other_cores: float | None = None
-    """Cores that other programs kept busy meanwhile; null if not known."""
+    """Only in older documents, in place of `cpu_wait`: cores that other programs kept busy meanwhile."""
 
 
 class RateTrial(Document):
@@ -61,6 +63,8 @@ class ScriptVariant(Document):
     """Environment variables that select this variant; after trials, they include the settings of the best one."""
     method: str = ""
     """The method as `decentral.wrap` described it, such as `DDP(...)`; empty before the first run."""
+    momentum: float | None = None
+    """The largest momentum of the optimizer and the method, inner or outer; null in older documents."""
     transport: str | None = None
     """What carried its messages; null if it sends none."""
     error: str | None = None
@@ -74,7 +78,8 @@ class SpeedRatio(Document):
 
     median: float | None
     """Null if it is infinite, because the baseline did not reach the target."""
-    low: float
+    low: float | None
+    """0 if there are too few repetitions for an interval; null if it is infinite."""
     high: float | None
     pairs: int
     finding: Finding
@@ -102,7 +107,7 @@ class ScriptComparison(Document):
     ratios: dict[str, SpeedRatio]
     """Speed-up over the baseline, by the name of each other variant."""
     notes: list[str]
-    """Caveats about the measurements, such as a busy machine."""
+    """Caveats about the measurements, such as repetitions that scatter."""
     versions: dict[str, str]
 
 

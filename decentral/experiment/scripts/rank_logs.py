@@ -42,6 +42,11 @@ class RunLogs:
         return next((event["method"] for event in self.find("method").values()), "")
 
     @property
+    def momentum(self) -> float | None:
+        """The largest momentum of the optimizer and the method; None if no model was wrapped."""
+        return next((event.get("momentum") for event in self.find("method").values()), None)
+
+    @property
     def transport(self) -> str | None:
         """What carried the messages of all ranks, such as `gloo and shared memory`; None if none were sent."""
         names = {name for event in self.find("transports").values() for name in event["names"]}
@@ -100,6 +105,7 @@ def summarize_steps(ends: Sequence[Event]) -> dict[str, float]:
         "step_s": max(end["step_s"] for end in ends),
         "waited_s": mean(end["waited_s"] for end in ends),
         "step_bytes": max(end["bytes"] for end in ends),
+        "cpu_wait": max(end.get("cpu_wait", 0.0) for end in ends),
     }
 
 

@@ -1,13 +1,13 @@
 """Converts the record of a script's runs to a `Comparison`, so that it gets the tables and reports of experiments.
 
 `decentral compare` calls `build_comparison` with the finished record. Two functions serve earlier, while the record is
-made: `comparing.py` stores the result of `compute_ratios` in it, and `tuning.py` ranks trials by `to_candidate`.
+made: `comparing.py` stores the result of `add_ratios`, and `tuning.py` ranks trials by `to_candidate`.
 """
 
 import shlex
 import warnings
-from collections.abc import Sequence
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -19,14 +19,15 @@ from decentral.experiment.comparison.search import select_best
 from decentral.experiment.results.comparison import Comparison, MetricDescription
 from decentral.experiment.results.conditions import ScriptSetup
 from decentral.experiment.results.links import Links
-from decentral.experiment.results.method_result import MethodResult, SeedResult
-from decentral.experiment.results.paired_ratio import compare_runs, to_finite
+from decentral.experiment.results.method_result import MethodResult, SeedResult, Speedup
+from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, to_finite
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from decentral.experiment.results.summary import compute_medians
 from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.arguments.overrides import parse_rate
+from decentral.runtime.cpu_wait import estimate_cpu_wait
 from decentral.topology.network_graph import find_network_graph, name_network
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
@@ -36,27 +37,6 @@ _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fi
 def build_comparison(record: ScriptComparison) -> Comparison:
     """Return the comparison of the variants that have run: a variant becomes a method, and a repetition a seed."""
     target = None if record.target is None else Target.parse(record.target)
-    metric = None
-    if target is not None:
-        metric = MetricDescription(name=target.name, better="higher" if target.is_least else "lower")
-    methods = []
-    for variant in record.variants:
-        if not variant.runs and not variant.error:
-            continue
-        runs = _list_runs(variant, target)
-        candidates = [to_candidate(trial, target) for trial in variant.trials]
-        methods.append(
-            MethodResult(
-                name=variant.name,
-                algorithm=variant.method,
-                topology=None,
-                baseline=variant.name == record.baseline,
-                tuning=select_best(candidates) if candidates else None,
-                per_seed=runs,
-                run_kind="repetition",
-                **compute_medians(runs, metric),
-            )
-        )
     setup = ScriptSetup(
         hosts=record.hosts, cores=record.cores, network=record.network, trials=record.trials, notes=record.notes
     )
@@ -69,14 +49,44 @@ def build_comparison(record: ScriptComparison) -> Comparison:
         seeds=[*range(record.repetitions)],
         score="metric",
         target=target.value if target else None,
-        metric=metric,
+        metric=_describe_metric(target),
         parameters=0,
         versions=record.versions,
         links=_describe_links(record.network, record.ranks),
         topologies={},
-        methods=compare_with_best_baseline(methods),
+        methods=_build_methods(record),
         script=setup,
     )
+
+
+def _build_methods(record: ScriptComparison) -> list[MethodResult]:
+    target = None if record.target is None else Target.parse(record.target)
+    methods = []
+    for variant in record.variants:
+        if not variant.runs and not variant.error:
+            continue
+        runs = _list_runs(variant, target, record)
+        candidates = [to_candidate(trial, target) for trial in variant.trials]
+        methods.append(
+            MethodResult(
+                name=variant.name,
+                algorithm=variant.method,
+                topology=None,
+                baseline=variant.name == record.baseline,
+                tuning=select_best(candidates) if candidates else None,
+                script_momentum=variant.momentum,
+                per_seed=runs,
+                run_kind="repetition",
+                **compute_medians(runs, _describe_metric(target)),
+            )
+        )
+    return compare_with_best_baseline(methods)
+
+
+def _describe_metric(target: Target | None) -> MetricDescription | None:
+    if target is None:
+        return None
+    return MetricDescription(name=target.name, better="higher" if target.is_least else "lower")
 
 
 def _describe_links(emulated: str | None, ranks: int) -> Links:
@@ -91,31 +101,18 @@ def _describe_links(emulated: str | None, ranks: int) -> Links:
     return links
 
 
-def compute_ratios(
-    variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool
-) -> dict[str, SpeedRatio]:
-    """Compare each other variant with the baseline, over the repetitions that both have finished.
-
-    The cost of a run is its seconds to the target, or the seconds of a step if there is no target. A ratio above 1
-    means that the variant is faster. A variant that shares no repetition with the baseline gets no entry.
-    """
-
-    def read_costs(variant: ScriptVariant) -> dict[int, float | None]:
-        return {run.repetition: run.arrived_s if has_target else run.step_s for run in variant.runs}
-
+def add_ratios(record: ScriptComparison) -> ScriptComparison:
+    """Return the record with the speed-ups of its table: those of the other variants over the baseline."""
     ratios = {}
-    for variant in variants:
-        if variant is baseline:
-            continue
-        if ratio := compare_runs(read_costs(variant), read_costs(baseline)):
-            ratios[variant.name] = SpeedRatio(
-                median=to_finite(ratio.median),
-                low=ratio.low,
-                high=to_finite(ratio.high),
-                pairs=ratio.pairs,
-                finding=ratio.finding,
-            )
-    return ratios
+    for method in _build_methods(record):
+        speedup = method.speedup
+        if speedup is not None and not method.baseline and method.per_seed[0].failure is None:
+            ratios[method.name] = SpeedRatio(**speedup.model_dump(exclude={"over", "low"}), low=_read_low(speedup))
+    return record.model_copy(update={"ratios": ratios})
+
+
+def _read_low(speedup: Speedup) -> float | None:
+    return speedup.low if speedup.pairs >= FEWEST_PAIRS else 0.0
 
 
 def to_candidate(trial: RateTrial, target: Target | None) -> Candidate:
@@ -139,10 +136,11 @@ def to_candidate(trial: RateTrial, target: Target | None) -> Candidate:
     )
 
 
-def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult]:
+def _list_runs(variant: ScriptVariant, target: Target | None, record: ScriptComparison) -> list[SeedResult]:
     """Return a variant's successful runs, followed by its failed run if it has one."""
 
     def convert(run: ScriptRun) -> dict[str, Any]:
+        busy = ceil(record.ranks / record.hosts) + (run.other_cores or 0.0)
         return {
             "seed": run.repetition,
             "seconds": run.seconds,
@@ -153,6 +151,7 @@ def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult
             "waited_s": run.waited_s,
             "step_bytes": run.step_bytes,
             "transport": variant.transport,
+            "cpu_wait": estimate_cpu_wait(busy, record.cores) if run.cpu_wait is None else run.cpu_wait,
         }
 
     runs = [*map(convert, variant.runs)]

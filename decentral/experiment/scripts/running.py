@@ -18,7 +18,6 @@ from time import monotonic, sleep, time
 from typing import IO
 
 from decentral.errors import ConfigError
-from decentral.experiment.scripts.machine_load import MachineLoad
 from decentral.experiment.scripts.rank_logs import RunLogs, TimedValue, find_arrival
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.measurement.step_log import STOP_FILE
@@ -46,12 +45,10 @@ class Outcome:
     Attributes:
         error: the cause of its failure, taken from its output; None if it succeeded.
         printed: (`time()`, value) for each match of the target's pattern in the output.
-        other_cores: cores that other programs kept busy on average; None if not known.
     """
 
     error: str | None = None
     printed: list[TimedValue] = field(default_factory=list)
-    other_cores: float | None = None
 
 
 def run_command(
@@ -74,7 +71,6 @@ def run_command(
         KeyboardInterrupt: the user has interrupted the run; the command has been ended.
     """
     outcome = Outcome()
-    load = MachineLoad()
     # The folder of this Python comes last, for a torchrun beside it whose environment is not activated.
     path = os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)])
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PATH": path, **variables}
@@ -106,7 +102,6 @@ def run_command(
         reader.join(timeout=END_S)
     if process.returncode:
         outcome.error = describe_failure(folder / LOG_FILE, process.returncode)
-    outcome.other_cores = load.count_other_cores()
     return outcome
 
 

@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from math import isnan
 
+from decentral.config.directions import find_direction
 from decentral.config.values import one_line
 from decentral.errors import ConfigError
 from decentral.integrations.loop.measurement.printed_values import find_value
 
 _FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|[=<>≤≥])\s*(\S+)\s*")
-_LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer|cer|bpb|bpc", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -32,10 +32,11 @@ class Target:
     def parse(cls, text: str, pattern: str | None = None) -> "Target":
         """Parse `accuracy=0.9`, `accuracy>=0.9` or `loss<=0.3`.
 
-        With `=`, the name decides the direction: lower is better for losses and errors, and otherwise higher.
+        `=` is for the few names whose direction is known, such as accuracy and loss.
 
         Raises:
-            ConfigError: the text has another form, or the pattern is not a regular expression with one group.
+            ConfigError: the text has another form or no direction, or the pattern is not a regular expression with one
+                group.
         """
         match = _FORM.fullmatch(text)
         try:
@@ -48,7 +49,12 @@ class Target:
             )
         name = match[1]
         relation = match[2]
-        is_least = relation in (">", ">=", "≥") or (relation == "=" and not _LOWER_IS_BETTER.search(name))
+        if relation == "=" and find_direction(name) is None:
+            raise ConfigError(
+                f"--until {one_line(text)}: found no direction for {name}; write '{name}>={match[3]}' if higher is "
+                f"better, or '{name}<={match[3]}' if lower is"
+            )
+        is_least = find_direction(name) == "higher" if relation == "=" else relation in (">", ">=", "≥")
         return cls(name, value, is_least, None if pattern is None else _compile(pattern))
 
     def is_met(self, value: float) -> bool:

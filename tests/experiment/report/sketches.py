@@ -23,6 +23,7 @@ from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.tables import build_rows
 from decentral.experiment.report.terminal_table import build_comparison_table
+from decentral.experiment.report.verdict import UNTUNED
 from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
     Comparison,
@@ -31,6 +32,7 @@ from decentral.experiment.results.comparison import (
     SeedResult,
     TopologySummary,
 )
+from decentral.experiment.results.reading import summarize_again
 from decentral.experiment.results.speedups import add_speedups, compare_with_best_baseline
 from decentral.experiment.results.summary import summarize_method, summarize_run
 
@@ -120,8 +122,20 @@ def write_comparison(folder: Path, sketches: list[Sketch] = EVERY, **changes: An
     return comparison
 
 
+def repeat_seeds(comparison: Comparison) -> Comparison:
+    """Return a comparison of one seed as if six seeds had given its results, which saves five runs of each method."""
+
+    def repeat(method: MethodResult) -> MethodResult:
+        runs = [method.per_seed[0].model_copy(update={"seed": seed}) for seed in range(6)]
+        return method.model_copy(update={"per_seed": runs})
+
+    changes = {"methods": [*map(repeat, comparison.methods)], "seeds": [*range(6)]}
+    return summarize_again(comparison.model_copy(update=changes))
+
+
 def list_caveats(comparison: Comparison) -> list[str]:
-    return [caveat.text for caveat in build_verdict(comparison).caveats]
+    """Return the caveats but that nothing was tuned, which all of these comparisons have."""
+    return [caveat.text for caveat in build_verdict(comparison).caveats if caveat.topic != UNTUNED]
 
 
 class Checker(HTMLParser):

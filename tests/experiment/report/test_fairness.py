@@ -13,7 +13,7 @@ from decentral.experiment.report.tables import build_full_caption
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
-from tests.experiment.report.sketches import list_caveats, write_comparison
+from tests.experiment.report.sketches import list_caveats, repeat_seeds, write_comparison
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 ONE_NODE = {"algorithm": "allreduce", "nodes": 1}
@@ -54,6 +54,21 @@ def test_the_verdict_says_where_the_sides_differ(settings: Any, difference: str 
 
 
 @pytest.mark.parametrize(
+    ("settings", "line"),
+    [
+        ({"algorithm": "qg-dsgdm"}, "Nothing was tuned here. Only one side has momentum."),
+        ({"algorithm": "qg-dsgdm", "optimizer": {"lr": 0.1, "momentum": 0.9}}, "Nothing was tuned here."),
+        ({"tune": {"lr": [0.1, 0.2], "seed": 1}}, "That needs 6 seeds of each; found 1."),
+    ],
+    ids=["one side", "both sides", "tuned"],
+)
+def test_the_terminal_says_what_may_explain_a_gain(settings: Any, line: str, tmp_path: Path) -> None:
+    """With one learning rate for all methods, gossip appeared to win, and nothing said why."""
+    result = decentral.speedup(FREE_NETWORK | settings, simulated=True, tune="tune" in settings, out=tmp_path / "run")
+    assert build_verdict(result.document).format_lines()[-1].partition(" The report")[0] == line
+
+
+@pytest.mark.parametrize(
     ("round_s", "caveat"),
     [
         (0.5, ""),
@@ -70,15 +85,13 @@ def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, caveat
     assert re.fullmatch(caveat, " ".join(caveats))
 
 
-@pytest.mark.parametrize("rival_seeds", [6, 1])
-def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(rival_seeds: int, tmp_path: Path) -> None:
+def test_one_seed_does_not_show_that_one_node_beats_ddp(tmp_path: Path) -> None:
     alone = replace(DDP, name="one node", algorithm="allreduce", round_s=0.05)
     comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
     ours, once, rival, ddp = comparison.methods
     once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
-    rival = rival.model_copy(update={"per_seed": rival.per_seed[:rival_seeds]})
     methods = compare_with_best_baseline([ours, once, rival, ddp])
-    assert "beats DDP (at 1 of the 6 seeds);" in list_caveats(comparison.model_copy(update={"methods": methods}))[0]
+    assert list_caveats(comparison.model_copy(update={"methods": methods})) == []
 
 
 @pytest.mark.parametrize("rival", ["rival", "DDP"])
@@ -90,9 +103,7 @@ def test_the_verdict_names_the_rival_that_has_too_few_seeds(rival: str, tmp_path
     ]
     verdict = build_verdict(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
     assert verdict.answer.count("95% CI") == 1
-    assert verdict.caveats == [
-        ("few seeds", f"Showing a difference requires 6 seeds, and the comparison with {rival} has 1.")
-    ]
+    assert re.search(f"has too few seeds in common with (the best baseline, )?{rival} for a verdict", verdict.answer)
 
 
 def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
@@ -107,9 +118,9 @@ def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -
         baselines=[ONE_NODE, {"algorithm": "allreduce"}],
         clock={"latency_s": 0.1, "rate_bit_s": None},
     )
+    comparison = repeat_seeds(comparison)
     verdict = build_verdict(comparison).answer
-    assert "is ahead of allreduce, which has barely started to learn. It is 0." in verdict
-    assert verdict.endswith("as the best baseline, one node.")
+    assert "is ahead of allreduce, which has barely started to learn. It is slower than the best baseline" in verdict
     assert list_caveats(comparison)[0].startswith("One node that sends nothing beats allreduce;")
     assert "allreduce has barely started to learn" in build_full_caption(comparison)
     assert comparison.methods[1].bytes_per_node == 0

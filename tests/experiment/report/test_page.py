@@ -216,7 +216,7 @@ def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path)
     assert not any(cell.best for cell in row.cells)
     assert row.name != build_rows(comparison)[0].name
     assert "not reached by 2 of 3 seeds" in checked(tmp_path, comparison)
-    assert "excluding baselines: dsgd on" in build_verdict(comparison).answer
+    assert "mostly fails" not in build_verdict(comparison).answer
 
 
 def test_older_documents_are_read_with_every_seed_counted(tmp_path: Path) -> None:
@@ -234,7 +234,10 @@ def test_a_baseline_that_never_gets_there_is_named(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [sure, Sketch("ddp", "ddp", fails_at={0: 40, 1: 40})])
     assert comparison.methods[0].speedup_vs_ddp is None
     assert build_rows(comparison)[0].cells[-1].text == "ddp not reached"
-    assert "sure. It beats ddp, which did not reach it in 2 of 3 seeds." in build_verdict(comparison).answer
+    assert "beats" not in build_verdict(comparison).answer
+    never = Sketch("ddp", "ddp", fails_at=dict.fromkeys(range(6), 40))
+    verdict = build_verdict(write_comparison(tmp_path / "six", [sure, never], seeds=[*range(6)]))
+    assert verdict.sentences[-1] == "It beats ddp (6 of 6 seeds got there, against 0)."
 
 
 def test_a_target_of_zero_is_a_target(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from decentral.experiment.results.speedups import compare_with_best_baseline
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as run_command  # noqa: F401
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
-from tests.experiment.report.sketches import checked, write_comparison
+from tests.experiment.report.sketches import checked, repeat_seeds, write_comparison
 from tests.experiment.report.verdicts import LONG, assert_fits
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
@@ -56,13 +56,13 @@ def write_worst_case(folder: Path, **changes: Any) -> Comparison:
 def test_the_worst_cases_take_four_lines(changes: dict[str, Any], tmp_path: Path) -> None:
     verdict = build_verdict(write_worst_case(tmp_path, nodes=2, rounds=200, **changes))
     lines = assert_fits(verdict)
-    assert lines[-1].startswith("Caveats in the report: ")
+    assert lines[-1] == "Nothing was tuned here. Only one side has momentum. The report has more caveats."
     assert {"failed seeds", "unequal settings"} <= {caveat.topic for caveat in verdict.caveats}
 
 
 def test_an_ordinary_verdict_has_a_sentence_on_each_line(tmp_path: Path) -> None:
     verdict = build_verdict(write_comparison(tmp_path, [OURS, replace(RIVAL, round_s=0.0025), DDP], seeds=SIX))
-    assert verdict.format_lines() == verdict.sentences
+    assert verdict.format_lines() == [*verdict.sentences, "Nothing was tuned here."]
 
 
 @pytest.mark.usefixtures("blank_curves")
@@ -71,7 +71,7 @@ def test_caveats_are_in_the_report_and_in_json(run_command: Command, tmp_path: P
     comparison = write_worst_case(folder, seeds=[0, 1, 2], nodes=2, topologies={})
     caveats = run_command("report", "run", "--json").json["caveats"]
     page = html.unescape((folder / "report.html").read_text())
-    for words in ("One node that sends nothing beats", "requires 6 seeds", "1 of 3 seeds diverged", "differ in"):
+    for words in ("Nothing was tuned", "has momentum", "1 of 3 seeds diverged", "differ in"):
         assert any(words in caveat and caveat in page for caveat in caveats)
     *_, verdict = run_command("report", "run").out.split("\n\n")
     assert verdict.splitlines()[:-1] == build_verdict(comparison).format_lines()
@@ -89,8 +89,9 @@ def test_caveats_are_in_the_report_and_in_json(run_command: Command, tmp_path: P
 def test_the_verdict_ranks_by_what_the_experiment_measures(settings: Any, noun: str, key: str, tmp_path: Path) -> None:
     """`paper_tokens` was decided by accuracy, the share of the larger class, though it measures the objective."""
     result = decentral.speedup(CONVEX | settings, simulated=True, out=tmp_path / "run")
-    value, name = min((runs[0].curves[key][-1], name) for name, runs in result.runs.items())
-    assert build_verdict(result.document).sentences[0] == f"Best {noun} after 6 rounds: {value:.4g}, by {name}."
+    (best, name), (worst, _) = sorted((runs[0].curves[key][-1], name) for name, runs in result.runs.items())
+    verdict = build_verdict(repeat_seeds(result.document))
+    assert verdict.sentences[0].startswith(f"Best {noun} after 6 rounds: {name} (lead {worst - best:.4g}; 95% CI ")
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from decentral.experiment.results.reading import read_comparison
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
 from tests.experiment.report.sketches import EVERY, Sketch, list_caveats, printed, write_comparison
 
-GOAL = "Fastest to 93.0% test accuracy, excluding baselines: ours. It"
+GOAL = r"ours reached 93.0% test accuracy in [\d.]+ s of wall time\. It"
 INTERVAL = r"95% CI [\d.]+( – [\d.]+)?"
 
 
@@ -42,9 +42,9 @@ def test_the_verdict_names_both_baselines(round_s: float, outcome: str, tmp_path
 @pytest.mark.parametrize(
     ("baselines", "ending"),
     [
-        ([DDP], r"as DDP \(.*\)\. No other baseline was run\."),
-        ([DDP, replace(RIVAL, round_s=1.0)], r"as DDP \(.*\)\. No other baseline did better\."),
-        ([replace(RIVAL, round_s=1.0)], r"as the best baseline, rival \(.*\)\."),
+        ([DDP], r"time\. It is [\d.]+x as fast as DDP \([^()]*\)\."),
+        ([DDP, replace(RIVAL, round_s=1.0)], r"time\. It is [\d.]+x as fast as the best baseline, DDP \([^()]*\)\."),
+        ([replace(RIVAL, round_s=1.0)], r"as fast as rival \(.*\)\."),
         ([], r" in [\d.]+ m?s of wall time\. No baseline was run\."),
     ],
     ids=["DDP alone", "DDP is the best", "no DDP", "no baseline"],
@@ -58,25 +58,26 @@ def test_the_verdict_says_which_baseline_is_missing(baselines: list[Sketch], end
 
 def test_few_seeds_show_neither_a_win_nor_a_best_value(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS, DDP])
-    assert list_caveats(comparison) == ["Showing a difference requires 6 seeds, and this comparison has 3."]
+    assert build_verdict(comparison).sentences == [
+        "No difference shown in time to 93.0% test accuracy.",
+        "That needs 6 seeds of each; found 3.",
+    ]
     assert not any(cell.best for row in build_rows(comparison) for cell in row.cells)
 
 
 def test_verdicts_without_a_speedup(tmp_path: Path) -> None:
     assert build_verdict(write_comparison(tmp_path / "none", target=0.999)).answer.startswith("No method reached")
-    assert build_verdict(write_comparison(tmp_path / "open", target=None)).answer.startswith(
-        "Best accuracy after 300 rounds"
-    )
-    lost = build_verdict(write_comparison(tmp_path / "lost", [replace(OURS, ceiling=0.5), DDP])).answer
-    assert re.fullmatch(
-        r"No decentralized method reached .*\. The best baseline, DDP, took [\d.]+ s of wall time\.", lost
-    )
-    untimed = build_verdict(
-        write_comparison(tmp_path / "untimed", [OURS, DDP, replace(RIVAL, rate=0.2)], clock="none")
-    ).answer
-    rounds = r"\d+ rounds"
-    required = rf"ours reached .* in {rounds}\. DDP took {rounds}\. The best baseline, rival, took {rounds}\."
-    assert re.fullmatch(required, untimed)
+    worse = replace(OURS, name="worse", ceiling=0.5)
+    scored = build_verdict(write_comparison(tmp_path / "open", [OURS, worse], target=None, seeds=SIX)).answer
+    assert re.fullmatch(rf"Best accuracy after 300 rounds: ours \(lead 4[67]\.\d%; {INTERVAL}\)\.", scored)
+    lost = build_verdict(write_comparison(tmp_path / "lost", [worse, DDP], seeds=SIX)).sentences
+    assert lost == [
+        "No decentralized method reached 93.0% test accuracy.",
+        "worse is slower than DDP (0 of 6 seeds got there, against 6).",
+    ]
+    untimed = write_comparison(tmp_path / "untimed", [OURS, DDP, replace(RIVAL, rate=0.2)], clock="none", seeds=SIX)
+    required = r"ours reached .* in \d+ rounds\. It ties with DDP .* It is slower than the best baseline, rival \(0\..*"
+    assert re.fullmatch(required, build_verdict(untimed).answer)
 
 
 def list_marks(comparison: Comparison) -> dict[str, str]:
@@ -89,7 +90,8 @@ def list_marks(comparison: Comparison) -> dict[str, str]:
 def test_only_what_is_better_is_marked(tmp_path: Path) -> None:
     """The highest median was marked in every column, also where it was chance."""
     rival = replace(RIVAL, round_s=OURS.round_s, vectors=8)
-    tied = write_comparison(tmp_path / "tied", [replace(OURS, vectors=1), rival, replace(DDP, vectors=8)], seeds=SIX)
+    sketches = [replace(OURS, vectors=1), rival, replace(DDP, vectors=8)]
+    tied = write_comparison(tmp_path / "tied", sketches, seeds=[*range(10)])
     assert list_marks(tied) == {"bytes_to_target": "ours"}
     won = list_marks(write_comparison(tmp_path / "won", [OURS, replace(rival, round_s=0.04), DDP], seeds=SIX))
     assert [won[key] for key in ("seconds_to_target", "speedup_over_ddp", "speedup_vs_best")] == ["ours"] * 3
@@ -98,7 +100,8 @@ def test_only_what_is_better_is_marked(tmp_path: Path) -> None:
 def test_under_a_budget_lower_costs_are_not_marked(tmp_path: Path) -> None:
     """A method that fits few rounds into the budget sends few bytes, and ends early."""
     costs = {"bytes_per_node", "seconds"}
-    comparison = write_comparison(tmp_path, [replace(OURS, vectors=1), replace(DDP, vectors=8)], seeds=SIX, target=None)
+    sketches = [replace(OURS, vectors=1), replace(DDP, vectors=8)]
+    comparison = write_comparison(tmp_path, sketches, seeds=[*range(12)], target=None)
     assert costs <= list_marks(comparison).keys()
     assert costs.isdisjoint(list_marks(comparison.model_copy(update={"budget_s": 3.0})))
 

@@ -19,7 +19,7 @@ from decentral.experiment.scripts import running
 from decentral.experiment.scripts.comparing import Plan, ScriptComparer
 from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival
-from decentral.experiment.scripts.results import build_comparison
+from decentral.experiment.scripts.results import add_ratios, build_comparison
 from decentral.experiment.scripts.running import run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.variants import Variant, parse_variant
@@ -64,7 +64,10 @@ def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.45"))
     assert [variant.runs[0].arrived_s for variant in found.variants] == [0.5, 1.0, None]
     assert (found.ratios["script"].finding, found.ratios["late"].finding) == ("faster", "slower")
-    assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_verdict(build_comparison(found)).answer
+    assert (
+        "late is slower than ddp (0 of 6 repetitions got there, against 6)"
+        in build_verdict(build_comparison(found)).answer
+    )
 
 
 @pytest.mark.long
@@ -230,6 +233,15 @@ def test_losses_are_to_fall_and_scores_to_rise(text: str, is_least: bool) -> Non
     assert not target.is_met(float("nan"))
 
 
+def test_no_direction_is_guessed_from_a_part_of_a_name() -> None:
+    """`answer_accuracy` has "wer" in it, so a score that never passed 0.2 had reached 0.9 at once."""
+    for name in ("answer_accuracy", "cancer_auc", "power", "confidence", "cross_entropy", "kl", "loss_scale", "val"):
+        with pytest.raises(ConfigError, match=f"found no direction for {name}"):
+            Target.parse(f"{name}=0.9")
+        assert not Target.parse(f"{name}>=0.9").is_met(0.2)
+        assert Target.parse(f"{name}<=0.9").is_met(0.2)
+
+
 @pytest.mark.parametrize(
     ("text", "variant"),
     [
@@ -249,17 +261,24 @@ def test_variants(text: str, variant: Variant) -> None:
 
 @pytest.mark.processes
 @pytest.mark.unforked
-def test_notes_say_when_the_machine_is_too_busy(tmp_path: Path) -> None:
-    found, _ = compare(tmp_path, repetitions=2)
+def test_runs_that_lacked_processor_time_name_no_winner(tmp_path: Path) -> None:
+    """A busy machine was only a note below the claim. Older records have the load in place of the wait."""
+    found, _ = compare(tmp_path, repetitions=1)
+
+    def judge(cores: int = 64, **changes: float | None) -> tuple[str, str]:
+        record = found.model_copy(update={"cores": cores}, deep=True)
+        for variant in record.variants:
+            variant.runs = [variant.runs[0].model_copy(update={"repetition": index}) for index in range(6)]
+        record.variants[1].runs[3] = record.variants[1].runs[3].model_copy(update=changes)
+        return add_ratios(record).ratios["script"].finding, build_verdict(build_comparison(record)).sentences[-1]
+
+    assert judge(cpu_wait=0.05)[0] == "faster"
+    starved = "no difference shown", "A run waited 50% of its time for a CPU; give each rank an idle core."
+    assert judge(cpu_wait=0.5) == judge(2, cpu_wait=None, other_cores=2.0) == judge(1, cpu_wait=None) == starved
     for variant in found.variants:
-        variant.runs = [
-            run.model_copy(update={"other_cores": 1.0, "step_s": run.repetition + 1}) for run in variant.runs
-        ]
-    notes = " ".join(build_notes(found.variants, found.variants[1], False, ranks=4, cores=2))
-    assert "4 ranks share 2 cores" in notes
-    assert "Other programs kept 1.0 of 2 cores busy" in notes
-    assert "Repetitions of script vary by 67%, while the variants differ by 0%" in notes
-    assert "at least 6 repetitions of each variant; found 2" in notes
+        variant.runs = [variant.runs[0].model_copy(update={"step_s": seconds}) for seconds in (1, 2)]
+    (scatter, _) = build_notes(found.variants, found.variants[1], has_target=False)
+    assert "Repetitions of script vary by 67%, while the variants differ by 0%" in scatter
 
 
 WRONG = {
@@ -267,11 +286,13 @@ WRONG = {
     ("--variant", "a={algoritm: ddp}"): "--variant a={algoritm: ddp}: algoritm: unknown key; did you mean 'algorithm'?",
     ("--variant", "ddp", "--variant", "ddp"): "--variant: found 'ddp' twice",
     ("--until", "accuracy"): "--until accuracy: required: a name and a number, such as accuracy=0.9",
-    ("--until", "a=1", "--pattern", "a: .*"): "--pattern a: .*: found 0 groups; required: one, around the number",
-    ("--until", "a=1", "--lr", "0.1,high"): "--lr: found high; required: a learning rate",
+    ("--until", "answer_accuracy=0.9"): "--until answer_accuracy=0.9: found no direction for answer_accuracy; write "
+    "'answer_accuracy>=0.9' if higher",
+    ("--until", "a>=1", "--pattern", "a: .*"): "--pattern a: .*: found 0 groups; required: one, around the number",
+    ("--until", "a>=1", "--lr", "0.1,high"): "--lr: found high; required: a learning rate",
     ("--lr", "0.1"): "--lr without --until",
     ("--trials", "4"): "--trials without --until",
-    ("--until", "a=1", "--lr", "0.1", "--trials", "4"): "--lr cannot be combined with --trials",
+    ("--until", "a>=1", "--lr", "0.1", "--trials", "4"): "--lr cannot be combined with --trials",
     (): "no-such-program cannot be started: No such file or directory",
 }
 
@@ -327,7 +348,7 @@ def test_a_script_under_torchrun_ends_when_its_last_rank_has_arrived(tmp_path: P
     """The loop itself never ends."""
     (tmp_path / "loop.py").write_text(LOOP)
     launch = ["torchrun", "--standalone", "--nproc-per-node", "2", "loop.py"]
-    options = ["--json", "--out", "run", "--repetitions", "1", "--until", "progress=1"]
+    options = ["--json", "--out", "run", "--repetitions", "1", "--until", "progress>=1"]
     done = subprocess.run(
         [sys.executable, "-m", "decentral", "compare", *options, "--", *launch],
         cwd=tmp_path,

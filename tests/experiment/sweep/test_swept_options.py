@@ -2,6 +2,7 @@
 
 import csv
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,11 @@ import pytest
 
 import decentral as api
 from decentral.experiment.report.grids import build_grids
-from decentral.experiment.report.joint_report import read_joint_report
+from decentral.experiment.report.joint_report import JointReport, read_joint_report
 from decentral.experiment.sweep.cells import list_cells
 from decentral.experiment.sweep.folder import SweepFolder
 from tests.cli.conftest import Command
+from tests.experiment.report.sketches import repeat_seeds
 from tests.experiment.report.verdicts import LONG, assert_fits
 from tests.experiment.sweep.base_file import BASE
 
@@ -32,13 +34,18 @@ def run_sweep(path: Path, **settings: Any) -> Path:
     return path
 
 
+def read_with_six_seeds(*folders: Path) -> JointReport:
+    report = read_joint_report(folders)
+    return replace(report, points=[replace(each, comparison=repeat_seeds(each.comparison)) for each in report.points])
+
+
 def test_a_swept_option_gives_one_row_everywhere(decentral: Command, tmp_path: Path) -> None:
     """The label has the option's value, so each cell was another method, and the table a diagonal."""
     folder = run_sweep(tmp_path / "run", algorithm=DELAYED, sweep={"algorithm.delay": [0, 2]})
     table, *_, verdict = decentral("report", "run").out.split("\n\n")
     assert [row.split()[0] for row in table.splitlines()[2:]] == ["delayed-dsgd"]
     assert "\N{EN DASH}" not in table
-    assert verdict.startswith("Best accuracy: ")
+    assert verdict.startswith("No difference shown in the 2 comparisons.\nThat needs 6 seeds of each; found 1.")
     files = folder / "report-files"
     with (files / "results.csv").open() as file:
         assert [row["method"] for row in csv.DictReader(file)] == ["delayed-dsgd"] * 2
@@ -72,12 +79,14 @@ def test_the_verdict_of_a_sweep_takes_four_lines(tmp_path: Path) -> None:
     settings = {"label": f"a {LONG}", "baselines": [{"algorithm": "allreduce", "label": f"b {LONG}"}]}
     settings |= {"clock": {"gradient_s": 1}, "target": 0.2, "evaluate_every": 2, "optimizer": {"lr": 1.0}}
     swept = {"clock.latency_s": [0.001, 1.0], "partition": [{"name": "dirichlet", "alpha": 100.0}]}
-    report = read_joint_report([run_sweep(tmp_path / "run", **settings, sweep=swept)])
+    report = read_with_six_seeds(run_sweep(tmp_path / "run", **settings, sweep=swept))
     speedups = [row.estimates["speedup_vs_best"].median for row in report.table.rows if not row.baseline]
     first, second, *_ = report.verdict.sentences
-    assert f"best baseline: {max(speedups):.2f}x, by a {LONG} at" in first
-    assert f"Its worst is {min(speedups):.2f}x" in second
-    assert assert_fits(report.verdict)[-1] == "Caveats in the report: few seeds."
+    assert first.startswith(
+        f"a {LONG} at latency_s=1.0 is {max(speedups):.2f}x as fast as the best baseline there (95%"
+    )
+    assert second == "Decentralized methods win 1 of 2 comparisons, and baselines 0."
+    assert assert_fits(report.verdict)[-1] == "Nothing was tuned here."
 
 
 TIMED = {"clock": {"gradient_s": 1}, "target": 0.12, "evaluate_every": 1, "optimizer": {"lr": 1.0}}
@@ -86,9 +95,10 @@ TIMED |= {"baselines": [{"algorithm": "allreduce"}]}
 
 def test_a_single_node_is_left_out_of_the_verdict_on_speedups(tmp_path: Path) -> None:
     """The highest speed-up was 1.00x, in the cell without communication."""
-    report = read_joint_report([run_sweep(tmp_path / "run", **TIMED, sweep={"nodes": [1, 3]})])
-    assert report.verdict.answer.startswith("Highest speed-up")
-    assert "nodes=1" not in report.verdict.answer
+    slow_links = {"clock": {"gradient_s": 1, "latency_s": 1}}
+    report = read_with_six_seeds(run_sweep(tmp_path / "run", **TIMED | slow_links, sweep={"nodes": [1, 3]}))
+    assert report.verdict.sentences[0].startswith("dsgd at nodes=3 is ")
+    assert " of 1 comparison" in report.verdict.sentences[1]
     assert [line.partition(": ")[0] for line in report.describe_networks()][:2] == ["nodes=1", "nodes=3"]
 
 
@@ -98,7 +108,7 @@ def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> No
     on_graph = {"clock": {"gradient_s": 1, "network": "graph"}, "limit": True, "budget_s": 4}
     api.speedup(settings, simulated=True, out=tmp_path / "a")
     api.speedup(settings | on_graph, simulated=True, out=tmp_path / "b")
-    report = read_joint_report([tmp_path / "a", tmp_path / "b"])
+    report = read_with_six_seeds(tmp_path / "a", tmp_path / "b")
     lines = report.describe_networks()
     assert [line[:3] for line in lines] == ["a: ", "b: ", "a: ", "b: "]
     assert re.search(r"only the 3 edges of graph \w{4},", lines[1])
@@ -107,6 +117,6 @@ def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> No
     assert grid.title.endswith("by clock.network; limit and budget_s differ too")
     assert grid.titles == ["all-pairs", "graph"]
     verdict = " ".join(assert_fits(report.verdict))
-    assert re.search(r"[Ff]astest of all to .* in [ab]\.", verdict)
+    assert re.search(r"edges in a and dsgd .* in b tie in time", verdict)
     assert "ideal all-reduce" not in verdict
     assert "…" not in verdict

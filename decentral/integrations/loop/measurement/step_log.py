@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 import torch
 
 from decentral.integrations.loop.measurement.printed_values import watch_output
+from decentral.runtime.cpu_wait import CpuWait
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import CPU, synchronize
@@ -85,6 +86,7 @@ class StepLog:
         self._device = CPU
         self._list_transports: Callable[[], Collection[str]] = tuple
         self._began: float | None = None
+        self._cpu_wait = CpuWait()
         self._paused_s = 0.0
         self._pauses = 0
         self._pause_began = 0.0
@@ -105,10 +107,17 @@ class StepLog:
         path.parent.mkdir(parents=True, exist_ok=True)
         return None if path.exists() else cls(world, measurement)
 
-    def describe(self, method: str, list_transports: Callable[[], Collection[str]] = tuple) -> None:
-        """Record which method the loop runs, and at the end what `list_transports` says has carried its messages."""
+    def describe(
+        self, method: str, list_transports: Callable[[], Collection[str]] = tuple, momentum: float | None = None
+    ) -> None:
+        """Record which method the loop runs, and at the end what `list_transports` says has carried its messages.
+
+        Args:
+            momentum: the largest momentum of the optimizer and the method.
+        """
         self._list_transports = list_transports
-        self._write(event="method", method=method, size=self._size, host=gethostname(), cores=count_cores())
+        place = {"size": self._size, "host": gethostname(), "cores": count_cores()}
+        self._write(event="method", method=method, momentum=momentum, **place)
 
     @property
     def seconds(self) -> float:
@@ -127,9 +136,10 @@ class StepLog:
             began = time()
         self._pauses += 1
         try:
-            with within as value:
-                yield value
-            synchronize(self._device)
+            with self._cpu_wait.pause():
+                with within as value:
+                    yield value
+                synchronize(self._device)
         finally:
             self._pauses -= 1
             if not self._pauses and self._began is not None:
@@ -170,6 +180,7 @@ class StepLog:
         if self._began is None:
             self._began = perf_counter()
             self._write(event="start", time=time())
+            self._cpu_wait.start()
         self._ends.append(self.seconds)
         self._waits.append(waited_s)
         self._bytes.append(bytes_sent)
@@ -202,10 +213,11 @@ class StepLog:
         steps = len(self._ends)
         if steps:
             self._catch_up()
+            self._cpu_wait.stop()
             first = max(1, min(steps // WARM_UP_SHARE, MAX_WARM_UP))
             means = self._compute_means(first) if steps > first else {}
             self._write(event="transports", names=sorted(self._list_transports()))
-            self._write(event="end", steps=steps, seconds=self._ends[-1], **means)
+            self._write(event="end", steps=steps, seconds=self._ends[-1], cpu_wait=self._cpu_wait.share, **means)
         self._file.close()
 
     def _compute_means(self, first: int) -> dict[str, float]:
