@@ -10,6 +10,7 @@ Begin with `replica.py`. The public functions are in `job.py` and `api.py`.
     wrapped_model.py    one wrapped model
     optimizer.py        the optimizer that `wrap` returns, and that the loop steps
     failure_policy.py   what the job does when a node fails; `survival/` has the policy of `survive`
+    gradient_hooks.py   hooks on parameters that keep no model alive
     neighbors.py        gossip of any tensors, without a model
     arguments/          turns the arguments of `wrap` into a plan, or refuses them
     model/              the module as one vector, and the average of all nodes' models

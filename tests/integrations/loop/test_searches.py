@@ -26,7 +26,9 @@ KINDS = "dsgd streaming ad-psgd sa-srrw qg-dsgdm ef21 ddp tree-allreduce"
     "arguments",
     [
         f"unwrap auto {KINDS}",
+        "drop auto streaming",
         pytest.param("unwrap auto", marks=pytest.mark.long),
+        pytest.param("drop auto", marks=pytest.mark.long),
         pytest.param(f"unwrap gloo {KINDS}", marks=pytest.mark.long),
         pytest.param(f"unwrap tcp {KINDS}", marks=pytest.mark.long),
     ],

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.futures import Future
 
 from decentral.compression.trees.norms import Matrix
+from decentral.integrations.loop.gradient_hooks import call_after_gradient
 from decentral.patches.backward_pass import call_after_backward
 from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_node import DDPNode
@@ -52,7 +53,7 @@ class ShardGradients:
         self.waits_since: float | None = None
         self.has_begun = False
         self.has_edited_average = False
-        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in parameters]  # type: ignore[no-untyped-call]
+        self._handles = [call_after_gradient(parameter, self._on_gradient) for parameter in parameters]
 
     @exclude_from_compilation
     def _on_gradient(self, parameter: Tensor) -> None:

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from decentral.integrations.loop.gradient_hooks import call_after_gradient
 from decentral.interface.local_problem import ScaledGradient
 
 
@@ -27,7 +28,7 @@ class ScalingWatch:
         """Begin to measure the gradients of these parameters. Until then, `pop` finds nothing."""
         self._parameters = parameters
         self._handles += [
-            parameter.register_post_accumulate_grad_hook(self._see_gradient)  # type: ignore[no-untyped-call]
+            call_after_gradient(parameter, self._see_gradient)
             for parameter in parameters
             if parameter.requires_grad and not self._is_removed
         ]
