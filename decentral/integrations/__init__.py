@@ -7,4 +7,5 @@ accelerate.py      loops that use Hugging Face's accelerate
 transformers.py    the Trainer of transformers
 lightning.py       the Trainer of PyTorch Lightning
 trainers/          parts of these three integrations
+mistakes.py        the one line with which an error of the user ends a script
 """

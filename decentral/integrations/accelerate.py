@@ -16,6 +16,7 @@ from decentral.integrations.loop import api, job
 from decentral.integrations.loop.model.joint_model import find_owners, join_models
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
+from decentral.integrations.mistakes import entry_point
 from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, saves_alone, use_merged
 from decentral.integrations.trainers.node_state import (
     load_node_state,
@@ -32,6 +33,7 @@ from decentral.patches.trainer_methods import run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
+@entry_point()
 def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
     """Make `accelerator.prepare` use `decentral.wrap` in place of DDP.
 
@@ -59,11 +61,10 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
         >>> model, optimizer = accelerator.prepare(model, optimizer)
     """
     job.ensure_init(ranks_per_node)
-    if job.survives():
-        raise ConfigError(
-            "accelerate cannot be combined with `survive`: its loaders and checkpoints wait for every rank; use "
-            "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
-        )
+    job.get_session().failures.rule_out_survival(
+        "accelerate cannot be combined with `survive`: its loaders and checkpoints wait for every rank; use "
+        "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
+    )
     if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "MEGATRON_LM"):
         raise ConfigError(
             f"found an accelerator with {kind}, which shards one model over all ranks; remove that setting"

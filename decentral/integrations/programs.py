@@ -11,6 +11,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.settings import SectionSpec, resolve_topology
 from decentral.integrations.loop.job import count_ranks, ensure_init, get_session
 from decentral.integrations.loop.neighbors import Neighbors
+from decentral.integrations.mistakes import entry_point
 from decentral.runtime.programs import running
 from decentral.runtime.programs.network import Network
 from decentral.topology.node_labels import GraphOrTurns, count_nodes, list_turns
@@ -53,6 +54,7 @@ def neighbors(
     return session.link_neighbors(network, torch.device(device))
 
 
+@entry_point()
 def run_program(
     program: running.Program,
     topology: SectionSpec | GraphOrTurns = "ring",

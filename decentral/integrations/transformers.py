@@ -17,6 +17,7 @@ from transformers import TrainerCallback
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api, job
 from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.integrations.mistakes import entry_point
 from decentral.integrations.trainers.job_events import SignalCheckpoint
 from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, saves_alone, use_merged
 from decentral.integrations.trainers.node_state import (
@@ -39,6 +40,7 @@ from decentral.patches.trainer_methods import get_method, run_within, wrap_metho
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
+@entry_point()
 def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
     """Make a Hugging Face `Trainer` train with `decentral.wrap` in place of DDP.
 

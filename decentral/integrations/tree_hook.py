@@ -1,6 +1,6 @@
 """One line for a script with torch's DistributedDataParallel: average gradients along spanning trees, in a few bits.
 
-This module patches nothing, and needs neither `decentral.init` nor `decentral.wrap`.
+This module patches nothing in torch, and needs neither `decentral.init` nor `decentral.wrap`.
 """
 
 import sys
@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
 from decentral.errors import ConfigError
+from decentral.integrations.mistakes import entry_point
 from decentral.patches.ddp_internals import divides_by_active_ranks, find_owning_ddp, has_joined
 from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.trees.agreement import agree_on_packing, check_same_settings
@@ -64,6 +65,7 @@ class TreeState:
 
     _nodes: tuple[Routes, int] | None
 
+    @entry_point()
     def __init__(
         self,
         topology: Any = "complete",

@@ -6,7 +6,6 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError
 from decentral.integrations.loop import job
 from decentral.integrations.trainers.node_state import name_rank_suffix
 from decentral.runtime.launch.nodes.counting import RanksPerNode
@@ -20,11 +19,10 @@ def join_job(strategy: Any, ranks_per_node: RanksPerNode | None) -> None:
     variables = {"RANK": str(strategy.global_rank), "LOCAL_WORLD_SIZE": local_size}
     with use_environment(variables if "MASTER_ADDR" in os.environ else {}):
         job.ensure_init(ranks_per_node)
-    if job.survives():
-        raise ConfigError(
-            "Lightning cannot be combined with `survive`: its loops and callbacks wait for every rank; use "
-            "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
-        )
+    job.get_session().failures.rule_out_survival(
+        "Lightning cannot be combined with `survive`: its loops and callbacks wait for every rank; use "
+        "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
+    )
 
 
 def name_node_file(checkpoint: object) -> str:

@@ -153,10 +153,22 @@ class Ending:
 
     def publish_rules(self, rules: Rules) -> None:
         """Tell the supervisors the job's rules. Each rank calls this when it joins the job."""
-        if self._read("rules") is None:
+        if not self.has_rules():
             self._store.set(self._prefix + "rules", json.dumps(rules))
+
+    def has_rules(self) -> bool:
+        """Whether a rank has called `publish_rules`."""
+        return self._read("rules") is not None
 
     def read_rules(self) -> Rules:
         """Return the job's rules; the defaults until a rank has published them."""
         text = self._read("rules")
         return Rules() if text is None else Rules(*json.loads(text))
+
+    def report_survivable(self, is_survivable: bool) -> None:
+        """Record whether a script without `survive` could have it, judging by what it has done so far."""
+        self._store.set(self._prefix + "survivable", "1" if is_survivable else "0")
+
+    def is_survivable(self) -> bool:
+        """Whether the latest call of `report_survivable` has said so."""
+        return self._read("survivable") == "1"

@@ -115,4 +115,4 @@ def test_collectives_of_an_optimizer_and_within_steps_are_named(algorithm: str, 
     assert log.count("Averaging calls torch.distributed in its step") == 1
     call = "`torch.distributed.all_reduce` (train.py, line 26) within `optimizer.steps`"
     assert f"node 0 waits in {call}" in log
-    assert f"ConfigError: found node 0 waiting in {call}" in log
+    assert f"decentral: found node 0 waiting in {call}" in log

@@ -132,7 +132,7 @@ def test_a_job_with_unequal_shapes_ends_and_names_them(launcher: str, transport:
     (tmp_path / "shapes.py").write_text("\n".join(lines))
     job = launch(launcher, tmp_path, "shapes.py")
     assert job.returncode != 0
-    assert re.search(r"ConfigError: node \d calls mix of float32 \((3|90003),\), and node \d mix of", job.stderr)
+    assert re.search(r"decentral: node \d calls mix of float32 \((3|90003),\), and node \d mix of", job.stderr)
     assert not re.search("SIGABRT|Process received signal", job.stderr)
 
 

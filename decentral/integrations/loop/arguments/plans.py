@@ -189,7 +189,7 @@ class Planner:
             method = method.for_routes(routes)
             description += f" on {routes.describe()}"
         with prefix_errors_with_key():
-            plan = plan_node(method, world.size, world.transport, MethodKeys(str(plain)), None)
+            plan = plan_node(method, world.size, world.transport, MethodKeys(plain.name), None)
         return PlainPlan(description, plain.options, plan, flat, local)
 
     def _take_share(self, flat: FlatModel, method: Algorithm) -> FlatModel:

@@ -32,15 +32,8 @@ class Survival(FailFast):
         super().__init__(world)
         self._last_model = LastModel(world)
 
-    def check_wrap(self) -> None:
-        if self._last_model.health is not None:
-            raise ConfigError(
-                "found a second decentral.wrap with `survive`, but a fault-tolerant job trains one model; put the "
-                "models into one module, and wrap it once with a list of the optimizers; or remove `survive`"
-            )
-
-    def check_neighbors(self) -> None:
-        raise ConfigError("decentral.neighbors cannot be combined with `survive`, which supports only a wrapped model")
+    def rule_out_survival(self, refusal: str) -> None:
+        raise ConfigError(refusal)
 
     def build_loop(
         self, watcher: Watcher, graph: nx.Graph | None, list_watchers: Callable[[], Mapping[int, Watcher]]
@@ -59,6 +52,7 @@ class Survival(FailFast):
         replica.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
 
     def add_model(self, wrapped: WrappedModel) -> None:
+        self._has_model = True
         self._last_model.health = _narrow(wrapped.driver).health
 
     def should_save(self) -> bool:

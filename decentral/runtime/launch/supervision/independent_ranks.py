@@ -20,7 +20,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from decentral.errors import DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.coordination.ending import Cause, Ending, Exit, Fate
 from decentral.runtime.events import disable_logging
-from decentral.runtime.launch.launchers.detection import RETURNS
+from decentral.runtime.launch.launchers.detection import RETURNS, SUPERVISED_SCRIPT
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.launch.nodes.counting import list_ranks, name_rank
 from decentral.runtime.launch.process_settings import CHECKPOINT_S, use_environment
@@ -50,6 +50,7 @@ LAST_WORDS_S = 10.0
 SHARED_FAILURE_S = 60.0
 """Seconds within which the errors of several independent hosts count as one error that they share."""
 NO_SURVIVAL = 'the others were stopped; they continue if the script calls decentral.init({"survive": True})'
+_NEEDS_ALL = "the others were stopped; start the job again, to resume from the script's last checkpoint"
 _TOO_EARLY = "before all nodes were linked, so the others were stopped"
 _WITH_NODE = "stopped with another rank of its node"
 _LOSSES = {
@@ -425,12 +426,14 @@ class Supervisor:
         if code > 0 and code != ENDED_WITH_NODE:
             self._causes[rank] = failure
         if code < 0 and not self._ending.read_rules().survives:
-            return self._explain_loss(NO_SURVIVAL)
+            return self._explain_loss(NO_SURVIVAL if self._ending.is_survivable() else _NEEDS_ALL)
         is_own = code > 0 and (own_exit.fate is Fate.FAILED or self._is_independent(rank, code))
         if not is_own and not self._is_survivable(rank, code):
             return self._describe_failure(rank, failure)
         if not are_all_linked(self._store, self._size):
-            return self._explain_loss(_TOO_EARLY)
+            # A script that has published no rules may never call `decentral.init`, as with `tree_hook`.
+            may_link = SUPERVISED_SCRIPT not in self._variables[rank] or self._ending.has_rules()
+            return self._explain_loss(_TOO_EARLY if may_link else _NEEDS_ALL)
         self._liveness.declare_dead(rank)
         if is_own:
             self._own_failure = JobOutcome(
