@@ -69,10 +69,6 @@ def __dir__() -> list[str]:
 
 moved_modules.install()
 
-# Links run beside the communicators of DDP and FSDP, which can deadlock unless NCCL starts all operations in the host's
-# order. Here, since NCCL reads this at its first operation, which a script may begin before `decentral.init`.
-environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
-
 # Here, since a script may call torch's `init_process_group` before `decentral.init`. See `detection.py`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:
     import_module("decentral.runtime.launch.groups.default_group").prepare_return()

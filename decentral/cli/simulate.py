@@ -17,7 +17,7 @@ def simulate(
 
     overrides = set_ or []
     loaded = load_experiment(file, overrides)
-    ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
+    ranks.refuse_separate_jobs(None, ranks.ONE_SIMULATOR_REMEDY)
     with show_progress(loaded.experiment.rounds) as progress:
         command = ranks.format_command("simulate", file, overrides)
         folder = simulate_experiment(loaded, out, command, progress, resuming.parse_resume_point(resume, from_, out))

@@ -24,7 +24,8 @@ def count_ranks(most: int) -> int:
 def run_job(program: str, ranks: int, folder: Path, launcher: str = "torchrun") -> str:
     """Run a file or `-m MODULE` with its arguments, assert that all ranks succeed, and return their output."""
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
-    done = type_commands(f"PYTHONPATH={shlex.quote(path)} {LAUNCHERS[launcher].format(ranks=ranks)} {program}", folder)
+    environment = f"env -u NCCL_LAUNCH_ORDER_IMPLICIT PYTHONPATH={shlex.quote(path)}"
+    done = type_commands(f"{environment} {LAUNCHERS[launcher].format(ranks=ranks)} {program}", folder)
     assert done.returncode == 0, done.stdout[-12000:]
     assert "destroy_process_group" not in done.stdout, done.stdout[-3000:]
     return done.stdout

@@ -35,6 +35,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
         return (yield)
     with NamedTemporaryFile() as records, pytest.MonkeyPatch.context() as patch:
         patch.setenv(RECORDS_VARIABLE, records.name)
+        patch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # for groups without a job; `run_job` removes it
         yield
         if faults := "\n".join(describe_faults()):
             pytest.fail(faults, pytrace=False)

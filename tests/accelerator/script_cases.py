@@ -42,6 +42,23 @@ def gossip() -> None:
     assert decentral.neighbors(device=own.device).mix(own).item() == 0.5
 
 
+def gossip_after_nccl() -> None:
+    """Use NCCL before `decentral.init`, which is too late for its launch order unless the launcher has set that."""
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    decentral.init()
+    try:
+        model, optimizer = wrap_zeros(1)
+    except decentral.ConfigError as error:
+        sys.stdout.write(f"refused: {error}\n")
+    else:
+        model(torch.ones(1, device="cuda")).sum().backward()
+        optimizer.step()
+    decentral.shutdown()
+    dist.destroy_process_group()
+
+
 def receive_late() -> None:
     decentral.init("nccl", timeout_s=60)
     choose_gpu()

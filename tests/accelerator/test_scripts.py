@@ -42,6 +42,13 @@ def test_a_scripts_own_operations_take_its_gpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.gpu
+@pytest.mark.parametrize("launcher", ["torchrun", "supervise"])
+def test_a_script_that_is_too_late_for_the_launch_order_is_refused(launcher: str, tmp_path: Path) -> None:
+    output = run_job(f"{CASES} gossip_after_nccl", 2, tmp_path, launcher)
+    assert ("refused: found that the script used NCCL before" in output) == (launcher == "torchrun")
+
+
+@pytest.mark.gpu
 def test_a_script_averages_with_its_neighbor(tmp_path: Path) -> None:
     """Where Triton cannot compile, as on the stand-in, a model of bfloat16 failed in its first step."""
     output = run_job(f"{CASES} gossip stream_beside_a_graph", 2, tmp_path)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decentral.config.loading import load_experiment
-from decentral.errors import Notice
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.jobs.ranks import check_before_launch
 
 
@@ -24,9 +24,8 @@ def test_processes_that_would_each_start_all_ranks(
     small: Path, monkeypatch: pytest.MonkeyPatch, nproc: int | None
 ) -> None:
     monkeypatch.setenv("PMIX_RANK", "1")
-    ((category, text),) = told(small, nproc)
-    assert category is UserWarning
-    assert text.startswith("PMIx started several processes (PMIX_RANK=1), and each of them does the whole job alone")
+    with pytest.raises(ConfigError, match=r"PMIx started several processes \(PMIX_RANK=1\), and each of them would do"):
+        told(small, nproc)
 
 
 def test_hosts_that_stay_idle_are_told_unless_the_number_of_processes_was_given(

@@ -260,11 +260,11 @@ def test_what_going_on_from_a_checkpoint_undoes_is_told(decentral: Command, smal
     assert "already trained" not in earlier.err
 
 
-def test_each_of_several_simulating_processes_says_so(
+def test_several_simulating_processes_are_refused(
     decentral: Command, small: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLUX_TASK_RANK", "0")
     monkeypatch.setenv("FLUX_JOB_SIZE", "4")
     result = decentral("simulate", str(small), *BRIEF, "--out", "run")
-    assert result.code == 0
-    assert "decentral: warning: Flux started several processes (FLUX_JOB_SIZE=4), and each of them" in result.err
+    assert result.code == 2
+    assert "Flux started several processes (FLUX_JOB_SIZE=4), and each of them" in result.err

@@ -37,10 +37,16 @@ from decentral.runtime.launch.launchers.detection import (
     advise_unset,
     detect_launcher,
 )
-from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
+from decentral.runtime.launch.launchers.rank_count import REMEDY, check_one_job, describe_idle_hosts
 from decentral.runtime.launch.nodes.counting import suggest_simulator
 from decentral.runtime.launch.nodes.forming import form_nodes
-from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device, select_own_device
+from decentral.runtime.launch.own_device import (
+    describe_shared_gpu,
+    find_local_rank,
+    resolve_own_device,
+    select_own_device,
+    settle_local_rank,
+)
 from decentral.runtime.launch.process_settings import end_with_parent
 from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.world import World
@@ -107,6 +113,7 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
         ConfigError: `--nproc` does not fit the number of nodes, or other options or the secret are invalid.
         MissingEnvironmentError: this machine does not have the GPU, or cannot create the network lab.
     """
+    refuse_separate_jobs(None)
     nodes = experiment.nodes
     device = resolve_own_device(experiment.device)
     check_transport_device(experiment.transport, device)
@@ -130,7 +137,7 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     check_nproc(nproc, experiment, None, len(experiment.transport.vacant))
     with warnings.catch_warnings(action="ignore"):
         yield
-    if not warn_of_separate(None) and nproc is None and lab is None and (idle := describe_idle_hosts(nodes)):
+    if nproc is None and lab is None and (idle := describe_idle_hosts(nodes)):
         warnings.warn(idle, Notice, stacklevel=2)
 
 
@@ -153,12 +160,10 @@ def check_nproc(nproc: int | None, experiment: Experiment, this: LaunchedRank | 
     raise ConfigError(f"--nproc {nproc} for nodes: {nodes}; {remedy}{simulator}")
 
 
-def warn_of_separate(this: LaunchedRank | None, remedy: str = REMEDY) -> bool:
-    """Warn if a launcher's processes run as separate jobs instead of one job; return whether there was a warning."""
-    separate = None if is_launched_by_decentral() else describe_separate_jobs(this, remedy)
-    if separate is not None:
-        warnings.warn(separate, stacklevel=3)
-    return separate is not None
+def refuse_separate_jobs(this: LaunchedRank | None, remedy: str = REMEDY) -> None:
+    """Raise ConfigError if a launcher's processes would run as separate jobs instead of one job."""
+    if not is_launched_by_decentral():
+        check_one_job(this, remedy)
 
 
 def run_on_ranks(
@@ -284,9 +289,10 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
 
     if is_launched_by_decentral():
         end_with_parent(signal.SIGKILL if SUPERVISED_ALONE in os.environ else signal.SIGTERM)
-    warn_of_separate(this)
+    refuse_separate_jobs(this)
     torch.set_num_threads(experiment.threads)
-    device = select_own_device(experiment.device)
+    # Without a local rank the choice of a GPU has to wait until the ranks have met.
+    device = None if find_local_rank() is None else select_own_device(experiment.device)
     Precision(experiment.precision).configure_matrix_products()
     for notice in (
         describe_shared_gpu(experiment.device, this.local_size),
@@ -301,6 +307,9 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
         folder = experiment.folder
         settings = list_settings(experiment)
         job = World.join(this, transport, nodes, digest, device, folder, ranks_per_node=count, settings=settings)
+    settle_local_rank(job)
+    if device is None:
+        job = job.with_device(select_own_device(experiment.device))
     job = replace(job, on_linked=log_links if job.rank == 0 else None)
     if experiment.ranks_per_node == 1:
         return job

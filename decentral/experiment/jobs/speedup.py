@@ -102,7 +102,7 @@ def simulate_speedup(
 ) -> Path:
     """Do as `measure_speedup` does in the simulator, without DDP, and return the run folder."""
     loaded = load_experiment(file, overrides)
-    ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
+    ranks.refuse_separate_jobs(None, ranks.ONE_SIMULATOR_REMEDY)
     command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
     with show_progress(loaded.experiment.rounds) as progress, _leave_notes_to_report():
         return compare_experiment(loaded, out, command, progress, tune, continues)

@@ -142,7 +142,7 @@ class _LaunchedRank(OneOfSeveral):
                     f"{this.launcher} started {this.size} ranks for nodes: {experiment.nodes}; each node that is not "
                     f"vacant needs {rule}, so start {len(self.starting)} ranks"
                 )
-        ranks.warn_of_separate(this)
+        ranks.refuse_separate_jobs(this)
 
     def meet(self, launched: LaunchedRank, memory: HostMemory | None) -> JobStore:
         with ranks.advise_if_left_over():

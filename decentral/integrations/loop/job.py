@@ -2,24 +2,24 @@
 
 import atexit
 import os
-import warnings
 from itertools import count
 from typing import TYPE_CHECKING
 
-from decentral.errors import ConfigError, find_stack_level
+from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.overrides import Overrides, read_emulation
 from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_transport
 from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.wrapped_model import find_ending_error
+from decentral.integrations.mistakes import entry_point, install_hook
 from decentral.patches.spawned_process import is_worker_importing_script
 from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
 from decentral.runtime.launch.launchers.detection import detect_launcher
-from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
+from decentral.runtime.launch.launchers.rank_count import check_one_job
 from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
 from decentral.runtime.launch.nodes.forming import form_nodes
-from decentral.runtime.launch.own_device import find_local_rank, warn_of_unknown_local_rank
+from decentral.runtime.launch.own_device import find_local_rank, settle_local_rank
 from decentral.runtime.launch.world import World
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ _overrides = Overrides()
 _log: StepLog | None = None
 
 
+@entry_point('give other settings in a mapping, as in init({"survive": True})')
 def init(
     transport: SectionSpec | None = None,
     *,
@@ -46,13 +47,14 @@ def init(
 
     Call it once on every rank, before `wrap`. It reads the rank and the world size from the launcher, such as torchrun,
     mpirun or srun. Without a launcher, the process runs as the only rank. It also creates torch.distributed's default
-    process group over all ranks, unless the script already has one.
+    process group over all ranks, unless the script already has one. On NVIDIA's GPUs, call it before NCCL connects.
 
     Args:
         transport: the name of a transport, or a mapping with the keys of an experiment's `transport` section, such as
             `{"survive": True}` for a fault-tolerant job.
         timeout_s: how many seconds a step waits for a neighbor. The default is 30 minutes, as in torch, so that one
-            rank can evaluate or save while the others wait. A neighbor that has exited is detected immediately.
+            rank can evaluate or save while the others wait. A neighbor that has exited is detected immediately. Without
+            `survive`, it is also the timeout of the default process group, unless the script sets another.
         connect_timeout_s: how many seconds ranks wait for each other in `init` and `wrap`. Default: 30 minutes.
         ranks_per_node: how many consecutive ranks form one node (model replica), or `"host"` for all ranks that the
             launcher has started on a host. The ranks of a node average their gradients as DDP does, or hold FSDP2
@@ -83,9 +85,7 @@ def init(
         timeouts = {"timeout_s": timeout_s, "connect_timeout_s": connect_timeout_s}
         section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
     launched = detect_launcher()
-    warning = describe_separate_jobs(launched)
-    if warning is not None and (launched is None or launched.rank == 0):
-        warnings.warn(warning, stacklevel=find_stack_level())
+    check_one_job(launched)
     if max_nodes is not None and (not section.survive or launched is None):
         raise ConfigError(
             'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
@@ -97,6 +97,7 @@ def init(
     else:
         job = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=node_size)
     _world = job  # so that `shutdown` closes it, even if one of the next steps fails
+    settle_local_rank(job)
     _overrides = Overrides.of_job(job)
     _log = None if _overrides.measurement is None else StepLog.open(job, _overrides.measurement)
     world = _world = form_nodes(job, ranks_per_node, launched)
@@ -159,14 +160,13 @@ def local_rank() -> int:
     """Return the index of this process on its host, starting at 0.
 
     Use it to select a GPU: `torch.cuda.set_device(decentral.local_rank())`. If the launcher does not provide a local
-    rank, the function warns and returns 0; set `LOCAL_RANK` in that case.
+    rank, the ranks that share a host name and see the same GPUs are numbered in order.
 
     Example:
         >>> decentral.local_rank()
         0
     """
     get_session()  # raises before `init`
-    warn_of_unknown_local_rank()
     return find_local_rank() or 0
 
 
@@ -244,6 +244,7 @@ def shutdown() -> None:
 def get_session() -> Session:
     """Return what `init` has set up."""
     if _session is None:
+        install_hook()
         raise ConfigError("decentral.init() has not been called; call it first, on every rank")
     return _session
 

@@ -18,6 +18,7 @@ from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.launch.forced_exit import end_rank
 from decentral.runtime.launch.groups.link_groups import build_graph_group, build_linked_group
+from decentral.runtime.launch.launch_order import check_launch_order
 from decentral.runtime.launch.process_settings import warn_of_file_limit
 from decentral.runtime.launch.rendezvous.job_secret import require_secret
 from decentral.runtime.launch.world import World
@@ -124,6 +125,8 @@ class _PlainBuilder:
         if self.topology is None:
             return Links()
         world = self.world if has_exchanges else replace(self.world, backend=None)
+        if world.backend is not None and world.size > 1:
+            check_launch_order()
         connector = world.build_connector(self.epoch, largest, pushed)
         return connector.connect(self.topology.neighbors(world.rank))
 

@@ -1,14 +1,15 @@
 """Choose the device of this process by its local rank, so that each rank of a host gets its own GPU."""
 
-import warnings
+import os
+from socket import gethostname
 
 import torch
 
-from decentral.errors import find_stack_level
 from decentral.runtime.launch.launchers.detection import detect_launcher, is_rank
+from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import count_devices, resolve_device, select_device
 
-LOCAL_RANK_REMEDY = "set LOCAL_RANK in each process to its index on its host, starting at 0"
+_VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 def find_local_rank() -> int | None:
@@ -17,21 +18,22 @@ def find_local_rank() -> int | None:
     return 0 if launched is None else launched.infer_local_rank()
 
 
-def warn_of_unknown_local_rank() -> None:
-    """Warn if the local rank is unknown. Call this before 0 is used in its place."""
+def settle_local_rank(job: World) -> None:
+    """Set `LOCAL_RANK` if the launcher gives none. All ranks call this once they have joined the job.
+
+    It counts the lower ranks that run on the same host and see the same GPUs.
+    """
+    place = [gethostname(), *(os.environ.get(name) for name in _VISIBLE_DEVICES)]
     if find_local_rank() is None:
-        warnings.warn(
-            "found no local rank in the launcher's variables, so it defaults to 0, and all ranks of this host would "
-            f"use the same GPU; {LOCAL_RANK_REMEDY}",
-            stacklevel=find_stack_level(),
-        )
+        places = job.meet("local ranks", place)
+        os.environ["LOCAL_RANK"] = str(sum(rank < job.rank and other == place for rank, other in places.items()))
+    elif not job.returns:
+        job.arrive("local ranks", place)
 
 
 def select_own_device(device: str) -> torch.device:
-    """Make this rank's device the current one, and return it. Warn if the choice depends on an unknown local rank."""
+    """Make this rank's device the current one, and return it."""
     chosen = resolve_own_device(device)
-    if resolve_device(device, 0) != resolve_device(device, 1):
-        warn_of_unknown_local_rank()
     select_device(chosen)
     return chosen
 

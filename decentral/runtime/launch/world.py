@@ -35,6 +35,7 @@ from decentral.runtime.launch.groups.transport_choice import (
     init_mpi,
     read_emulated_links,
 )
+from decentral.runtime.launch.launch_order import set_launch_order
 from decentral.runtime.launch.launchers.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.nodes.counting import check_rank_count, list_ranks
 from decentral.runtime.launch.process_settings import (
@@ -170,6 +171,7 @@ class World:
                 experiment or secret.
             MissingEnvironmentError: the store, the network interface or a required NCCL is not available.
         """
+        set_launch_order()
         raise_file_limit()
         check_tls()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
@@ -226,6 +228,7 @@ class World:
     @classmethod
     def single_rank(cls, transport: Transport) -> "World":
         """Build the world of a process that no launcher started: one rank."""
+        set_launch_order()
         check_tls()
         store = HashStore()
         device = create_gloo_device(transport.interface, one_machine=True)

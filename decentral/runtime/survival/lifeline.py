@@ -38,6 +38,7 @@ from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.vital_threads import make_vital
 
 ENDED_WITH_NODE = 75
 """Exit code of a rank whose node has lost another rank; only its supervisor sees it."""
@@ -73,10 +74,10 @@ class Lifeline:
         self._missed_beats = dict.fromkeys(streams, 0)
         self._departed: set[SealedStream] = set()  # streams whose rank has said goodbye
         for stream in streams:
-            Thread(target=self._receive, args=(stream,), name="decentral lifeline", daemon=True).start()
+            Thread(target=make_vital(self._receive), args=(stream,), name="decentral lifeline", daemon=True).start()
         interval_s = silence_s / _MAX_MISSED_BEATS
         self._heartbeat_thread = Thread(
-            target=self._send_heartbeats, args=(interval_s,), name="decentral lifeline", daemon=True
+            target=make_vital(self._send_heartbeats), args=(interval_s,), name="decentral lifeline", daemon=True
         )
         self._heartbeat_thread.start()
 

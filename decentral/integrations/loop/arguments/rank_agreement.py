@@ -26,7 +26,6 @@ from decentral.integrations.loop.arguments.script_identity import (
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.nodes.counting import name_rank
-from decentral.runtime.launch.own_device import LOCAL_RANK_REMEDY, find_local_rank
 from decentral.runtime.launch.rendezvous.differences import find_differences
 from decentral.runtime.launch.world import World
 from decentral.runtime.model_structure import describe_layers
@@ -57,8 +56,6 @@ def check_own_device(world: World, run_number: int, device: torch.device) -> Non
     if ranks_on_device > even_share:
         index = "decentral.local_rank()" + (f" % {device_count}" if even_share > 1 else "")
         remedy = f"call torch.{device.type}.set_device({index}) after decentral.init(), before the model is moved"
-        if find_local_rank() is None:
-            remedy = f"{LOCAL_RANK_REMEDY}, and {remedy}"
         raise ConfigError(
             f"{rank_name} has its model on {device}, like another node, although this host has {device_count} devices; "
             f"{remedy}"

@@ -10,6 +10,7 @@ ranks can still make groups among themselves.
 
 import os
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from decentral.runtime.launch.groups.address_backend import bind_backend, choose
 from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.link_errors import BrokenCollectiveError
 
 if TYPE_CHECKING:
@@ -154,6 +156,10 @@ class DefaultGroup:
             rank = self._world.rank
             world_size = self._world.size
             store = self._open_new_store()
+            if timeout is None and (timeout_s := self._world.transport.timeout_s) != PATIENCE_S:
+                timeout = timedelta(seconds=timeout_s)
+                # The timeout also bounds the time to connect, for which ranks have `connect_timeout_s`.
+                self._world.meet(f"before default group/{self._count_groups(0)}", call="init_process_group")
         with self._world.gloo_interface():
             self._original_init(
                 bind_backend(backend, self._world),
@@ -166,12 +172,12 @@ class DefaultGroup:
             )
 
     def _open_new_store(self) -> Any:
-        """Return a store under a prefix that no earlier default group has used.
+        """Return a store under a prefix that no earlier default group has used."""
+        return self._world.open_store(f"default group/{self._count_groups(1) - 1}")
 
-        The calls are counted in the store, since a launcher's store keeps the addresses of earlier sessions.
-        """
-        calls = self._world.store.add(f"default groups of/{self._world.rank}", 1)
-        return self._world.open_store(f"default group/{calls - 1}")
+    def _count_groups(self, new: int) -> int:
+        """Count this rank's default groups in the store, which under a launcher keeps the keys of earlier sessions."""
+        return int(self._world.store.add(f"default groups of/{self._world.rank}", new))
 
     def _init_guarded(self, guard: "CollectiveGuard") -> None:
         """Hand the implicit group to the script, or create a group: over gloo, since NCCL's waits cannot be ended."""

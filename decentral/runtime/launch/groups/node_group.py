@@ -11,6 +11,7 @@ from decentral.errors import ConfigError
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, loopback_interface
 
 if TYPE_CHECKING:
@@ -44,7 +45,8 @@ class NodeProcessGroups:
     def _build_group(self, ranks: tuple[int, ...]) -> Any:
         world = self._world
         backend = choose_backends()
-        timeout = timedelta(seconds=world.transport.timeout_s)
+        # The node's collectives wait behind its links, which have deadlines of their own that grow with the bytes.
+        timeout = timedelta(seconds=world.transport.timeout_s + PATIENCE_S)
         # A node with one rank, or with all its ranks on one host, uses the loopback interface even if the job has
         # several hosts. Otherwise gloo listens at the address of this rank's links.
         loopback = loopback_interface() if world.node_groups is None or world.node_groups.one_machine else None

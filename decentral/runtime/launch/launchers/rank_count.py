@@ -1,4 +1,4 @@
-"""Warn when a launcher has started more processes than meet in one job, or when allocated hosts stay idle.
+"""Refuses a launcher that has started more processes than meet in one job, and tells of idle hosts.
 
 If `detection.py` does not know the launcher, or some of its variables are unset, every process runs the whole job by
 itself. This file knows the variables of more launchers, and so can notice that.
@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from decentral.errors import ConfigError
 from decentral.runtime.launch.launchers import slurm
 from decentral.runtime.launch.launchers.detection import (
     OPEN_MPI,
@@ -58,14 +59,20 @@ class _ImpliedCount(NamedTuple):
     variable: str  # name of that variable
 
 
+def check_one_job(launched: LaunchedRank | None, remedy: str = REMEDY) -> None:
+    """Raise ConfigError if a launcher started more processes than meet in this job; see `describe_separate_jobs`."""
+    if (problem := describe_separate_jobs(launched, remedy)) is not None:
+        raise ConfigError(problem)
+
+
 def describe_separate_jobs(
     launched: LaunchedRank | None, remedy: str = REMEDY, environment: Environment = os.environ
 ) -> str | None:
-    """Return a warning if a launcher started more processes than meet in this process's job, else None.
+    """Describe the problem if a launcher started more processes than meet in this process's job; else return None.
 
     Args:
         launched: result of `detect_launcher`; None for a process that runs alone or starts its own ranks.
-        remedy: the advice in the warning, if `launched` is None.
+        remedy: the advice in the text, if `launched` is None.
     """
     detected = launched.launcher if launched else None
     # If an outer launcher started several torchrun agents, each of group size 1, they have not met each other.
@@ -73,38 +80,35 @@ def describe_separate_jobs(
     met_count = 1 if launched is None or is_lone_agent else launched.size
     # Variables that are set by hand have the same names as torchrun's.
     explained = {detected, "torchrun"} if detected == "environment variables" else {detected}
-    excessive = [
-        count
-        for count in _list_implied_counts(environment)
-        if count.launcher not in explained and count.processes > met_count
-    ]
+    counts = [*_list_implied_counts(environment)]
+    excessive = [count for count in counts if count.launcher not in explained and count.processes > met_count]
     if not excessive:
         return None
     largest = max(excessive, key=lambda count: count.processes)
     finding = f"{largest.launcher} started several processes ({largest.variable}={environment[largest.variable]})"
+    # Also the variables that are too low to show it here, since they are higher in other processes.
+    launchers = {count.launcher for count in excessive}
+    options = " ".join(f"-u {count.variable}" for count in counts if count.launcher in launchers)
+    unset = f"for separate jobs, put `env {options}` before the command"
     if launched is None:
-        unset = f"`unset {largest.variable}` if an earlier job left it in this shell"
-        return f"{finding}, and each of them does the whole job alone; {remedy}; or {unset}"
+        return f"{finding}, and each of them would do the whole job alone; {remedy}; {unset}"
     return (
-        f"{finding}, but {detected} connected only {launched.size} ranks, so the same job runs several times; start "
-        f"{detected} once, or let it connect all of them"
+        f"{finding}, but {detected} connected only {launched.size} ranks, so the same job would run several times; "
+        f"start {detected} once, or let it connect all of them; {unset}"
     )
 
 
 def _list_implied_counts(environment: Environment) -> Iterator[_ImpliedCount]:
-    """Yield, for each launcher, the largest number of processes that its variables imply."""
+    """Yield the number of processes that each variable of a launcher implies."""
     launchers = (*COUNT_VARIABLES, SRUN) if slurm.is_step(environment) else COUNT_VARIABLES
     for variables in launchers:
         if variables.launcher == "PMI" and is_pmi_of_srun(environment):
             continue
-        counts = []
         for name in (*variables.sizes, *variables.ranks):
             if environment.get(name, "").isdecimal():
                 value = int(environment[name])
                 processes = value + 1 if name in variables.ranks else value
-                counts.append(_ImpliedCount(variables.launcher, processes, name))
-        if counts:
-            yield max(counts, key=lambda count: count.processes)
+                yield _ImpliedCount(variables.launcher, processes, name)
 
 
 def describe_idle_hosts(nodes: int, environment: Environment = os.environ) -> str | None:

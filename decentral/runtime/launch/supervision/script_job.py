@@ -14,8 +14,9 @@ from decentral.config import Transport
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.runtime.coordination.ending import Ending
+from decentral.runtime.launch.launch_order import build_order_variables
 from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT, LaunchedRank, advise_unset, detect_launcher
-from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
+from decentral.runtime.launch.launchers.rank_count import check_one_job
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.process_settings import bind_to_parent
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST
@@ -166,15 +167,13 @@ def _compute_identity(command: Sequence[str]) -> str:
 
 
 def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notify) -> int:
-    """Return the number of ranks that start the job, and warn if the user may have meant another number."""
+    """Return the number of ranks that start the job, and say so if the user may have meant another number."""
     if launched is not None and nproc not in (None, launched.size):
         raise ConfigError(
             f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with its own "
             "supervisor; omit `--nproc`"
         )
-    is_first = launched is None or launched.rank == 0
-    if is_first and (warning := describe_separate_jobs(launched)):
-        notify(f"warning: {warning}")
+    check_one_job(launched)
     if launched is None and nproc is None:
         notify("the script runs as one rank; to start more, put `--nproc N` before its name")
     return launched.size if launched else nproc or 1
@@ -182,7 +181,7 @@ def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notif
 
 def _build_variables(local_size: int | None, transport: Transport) -> dict[str, str]:
     """Return the environment variables for all ranks of this supervisor; this host has `local_size` ranks."""
-    variables = {SUPERVISED_SCRIPT: "1"}
+    variables = {SUPERVISED_SCRIPT: "1", **build_order_variables()}
     if local_size is not None:
         variables["LOCAL_WORLD_SIZE"] = str(local_size)
         if local_size > 1:  # as torchrun does: each rank would take all cores

@@ -3,6 +3,7 @@
 import sys
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -16,6 +17,8 @@ from decentral.runtime.launch.groups import address_backend
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
 from decentral.runtime.launch.groups.default_group import DefaultGroup
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.deadlines import extend_timeout_s
+from tests.integrations.loop.launchers import SUPERVISE, run
 
 
 def imitate_accelerator(patch: pytest.MonkeyPatch, kind: str) -> None:
@@ -77,3 +80,40 @@ def test_what_a_test_leaves_does_not_reach_the_next(leaves: str) -> None:
         decentral.init()
     if leaves == "a group":
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+
+HOOKED = """
+import time
+
+import torch
+
+import decentral
+from decentral.integrations.loop import crash_report
+
+crash_report.LINGER_S = 0
+decentral.init(timeout_s=1)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(200, 10))
+model.register_comm_hook(decentral.TreeState(bits=4), decentral.tree_hook)
+for step in range(3):
+    while (decentral.rank(), step) == (1, 2):
+        time.sleep(0.01)
+    model(torch.randn(4, 200)).square().mean().backward()
+"""
+
+
+@pytest.mark.processes
+def test_the_timeout_of_init_reaches_the_hook(tmp_path: Path) -> None:
+    """The default group had torch's 30 minutes, for which a rank waited in silence."""
+    (tmp_path / "script.py").write_text(HOOKED)
+    code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", "2", "script.py")
+    assert code == 4
+    assert "no answer" in log
+
+
+def test_a_nodes_group_outlasts_a_healthy_sync() -> None:
+    """It had the bare `timeout_s`, although its collectives queue behind links that may take longer."""
+    decentral.init(timeout_s=60)
+    groups = dist.group.WORLD, decentral.node_mesh().get_group()
+    default_s, node_s = (group._get_backend(torch.device("cpu")).options._timeout.total_seconds() for group in groups)  # type: ignore[union-attr]
+    assert default_s == 60
+    assert node_s >= extend_timeout_s(60, nbytes=16e9)

@@ -1,33 +1,30 @@
 """A local rank that the launcher's own variables lacked counted as 0, so all ranks of a host took its first GPU."""
 
+import os
+import subprocess
+import sys
 from collections.abc import Mapping
-from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from secrets import token_hex
+from unittest.mock import patch
 
 import pytest
 import torch
 
-import decentral
-from decentral.errors import ConfigError
 from decentral.experiment.jobs import ranks
-from decentral.integrations.loop import job
-from decentral.integrations.loop.arguments import rank_agreement
 from decentral.runtime.launch.launchers.detection import LaunchedRank, detect_launcher
+from decentral.runtime.launch.own_device import find_local_rank
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
-from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.ordinary_loops import prepared
 from tests.runtime.launch.launchers.environments import BATCH, BY_HAND, SRUN, without
 from tests.support.combinations import for_each_row
+from tests.support.ports import find_port
 
 LAST = BY_HAND | {"RANK": "3"}
 PMI = {"PMI_RANK": "3", "PMI_SIZE": "4"}
 LOOPBACK = {"MASTER_ADDR": "127.0.0.1"}
-
-
-def expect_warning(is_expected: bool) -> Any:
-    return pytest.warns(UserWarning, match="defaults to 0.*; set LOCAL_RANK") if is_expected else nullcontext()
 
 
 @for_each_row(
@@ -53,41 +50,57 @@ def expect_warning(is_expected: bool) -> Any:
         (LAST | LOOPBACK | {"TORCHELASTIC_RUN_ID": "decentral-1"}, None),  # under a supervisor that does not know it
     ],
 )
-def test_a_script_gets_its_local_rank_or_a_warning(
-    variables: Mapping[str, str], expected: int | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(job, "get_session", lambda: None)
-    with use_environment(variables), expect_warning(expected is None):
-        assert decentral.local_rank() == (expected or 0)
+def test_the_local_rank_that_a_launcher_gives(variables: Mapping[str, str], expected: int | None) -> None:
+    with use_environment(variables):
+        assert find_local_rank() == expected
 
 
 def test_srun_also_tells_the_number_of_ranks_on_the_host() -> None:
     assert detect_launcher(SRUN | LAST) == LaunchedRank("environment variables", 3, 4, "node-a", False, 29500, 1, 2)
 
 
-def test_an_experiment_takes_its_own_gpu_or_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_experiment_takes_its_own_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     experiment = prepared(tmp_path, "dsgd").experiment
     selected: list[int] = []
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.accelerator, "set_device_index", selected.append)
-    monkeypatch.setattr(World, "join", lambda *_, **__: World.single_rank(experiment.transport))
-    for variables, device, gpus, warns in [
-        (SRUN | LAST, "cuda", 4, False),
-        (LAST | LOOPBACK, "auto", 4, False),
-        (LAST, "cuda:2", 4, False),
-        (LAST, "cuda", 1, False),
-        (LAST, "auto", 4, True),
+    monkeypatch.setattr(World, "join", lambda *_, **__: replace(World.single_rank(experiment.transport), rank=3))
+    monkeypatch.setattr(World, "meet", lambda _, __, own: {0: ["another host"], 1: own, 2: own, 3: own})
+    monkeypatch.setattr(World, "arrive", lambda *_: None)
+    for variables, device, gpus in [
+        (SRUN | LAST, "cuda", 4),
+        (LAST | LOOPBACK, "auto", 4),
+        (LAST, "cuda:2", 4),
+        (LAST, "cuda", 1),
+        (LAST, "auto", 4),
     ]:
         monkeypatch.setattr(torch.cuda, "device_count", lambda gpus=gpus: gpus)
         launched = detect_launcher(variables)
         assert launched is not None
-        with use_environment(variables), expect_warning(warns):
+        with patch.dict(os.environ, variables):
             ranks.join_world(launched, experiment.model_copy(update={"device": device}), 0)
-    assert selected == [1, 3, 2, 0, 0]
+    assert selected == [1, 3, 2, 0, 2]
 
 
-def test_wrap_does_not_only_advise_the_call_that_gave_0(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank_agreement, "count_devices", lambda _: 2)
-    monkeypatch.setattr(rank_agreement, "gpu_uuid", str)
-    with use_environment(LAST), pytest.raises(ConfigError, match="has 2 devices; set LOCAL_RANK in each process"):
-        on_ranks(2, lambda world: rank_agreement.check_own_device(world, 0, torch.device("cuda:0")))
+SCRIPT = """
+import decentral
+decentral.init()
+print(decentral.local_rank())
+"""
+
+
+@pytest.mark.processes
+def test_ranks_without_a_local_rank_count_those_that_see_the_same_gpus(tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT)
+    # These variables are a supervisor's on any host, so its loopback address does not show that there is only one.
+    common = LOOPBACK | {"MASTER_PORT": find_port(), "WORLD_SIZE": "3", "TORCHELASTIC_RUN_ID": "decentral-1"}
+    common |= {"DECENTRAL_SECRET": token_hex(32)}
+    processes = [
+        subprocess.Popen(
+            [sys.executable, tmp_path / "script.py"],
+            env=os.environ | common | {"RANK": str(rank), "CUDA_VISIBLE_DEVICES": gpus},
+            stdout=subprocess.PIPE,
+        )
+        for rank, gpus in enumerate(["0,1", "2", "0,1"])
+    ]
+    assert [process.communicate()[0].split()[-1] for process in processes] == [b"0", b"0", b"1"]

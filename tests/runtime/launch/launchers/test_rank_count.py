@@ -1,7 +1,12 @@
-"""No process of a launcher trains by itself without a word, whichever launcher it is."""
+"""No process of a launcher trains by itself unless the user says so, whichever launcher it is."""
 
+import re
 from collections.abc import Mapping
 
+import pytest
+
+import decentral
+from decentral.errors import ConfigError
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
 from tests.runtime.launch.launchers.environments import (
@@ -29,7 +34,7 @@ HALF = without(TORCHRUN, "RANK", "WORLD_SIZE", "TORCHELASTIC_RUN_ID")
         ({"PMIX_RANK": "1", "PMIX_NAMESPACE": "prterun-1"}, "PMIx started several processes (PMIX_RANK=1)"),
         ({"MV2_COMM_WORLD_RANK": "0", "MV2_COMM_WORLD_SIZE": "2"}, "MVAPICH2 started several"),
         ({"ALPS_APP_PE": "1"}, "aprun started several"),
-        (HALF, "torchrun started several processes (LOCAL_WORLD_SIZE=2), and each of them does the whole job alone"),
+        (HALF, "torchrun started several processes (LOCAL_WORLD_SIZE=2), and each of them would do the whole job"),
         (BATCH | {"FLUX_TASK_RANK": "0", "FLUX_JOB_SIZE": "4"}, "Flux started several"),
         (SRUN | ALONE, "srun started several processes (SLURM_STEP_NUM_TASKS=4), but torchrun connected only 2"),
         (OPEN_MPI | ALONE, "Open MPI started several processes (OMPI_COMM_WORLD_SIZE=4), but torchrun connected"),
@@ -40,7 +45,9 @@ HALF = without(TORCHRUN, "RANK", "WORLD_SIZE", "TORCHELASTIC_RUN_ID")
 def test_processes_that_do_not_meet(environment: Mapping[str, str], told: str) -> None:
     separate = describe_separate_jobs(detect_launcher(environment), environment=environment)
     assert separate is not None
-    assert separate.startswith(told) or told in separate
+    assert told in separate
+    advised = without(environment, *re.findall(r"-u (\w+)", separate))
+    assert describe_separate_jobs(detect_launcher(advised), environment=advised) is None
 
 
 @for_each(
@@ -80,3 +87,11 @@ def test_idle_hosts_of_a_slurm_job() -> None:
 def test_the_variables_that_tell_of_ranks() -> None:
     environment = {"FLUX_JOB_SIZE": "2", "RANK": "1", "HOME": "/", "SLURM_PROCID": "0"}
     assert rank_variables(environment) == ["FLUX_JOB_SIZE=2", "RANK=1", "SLURM_PROCID=0"]
+
+
+def test_a_script_refuses_separate_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It warned, and each process then trained alone and wrote the same files."""
+    monkeypatch.setenv("FLUX_TASK_RANK", "0")
+    monkeypatch.setenv("FLUX_JOB_SIZE", "4")
+    with pytest.raises(ConfigError, match="put `env -u FLUX_JOB_SIZE -u FLUX_TASK_RANK` before the command"):
+        decentral.init()
