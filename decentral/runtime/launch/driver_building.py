@@ -68,8 +68,9 @@ def build_driver(
     if not waits:
         world = replace(world, backend=None)
     if runs_free and world.transport.name == "auto" and world.mpi_context is None and not world.one_machine:
+        if not world.links_by_tcp:  # otherwise `World.join` has required it
+            require_secret(world.one_machine)
         world = replace(world, prefers_tcp=True)
-        require_secret(world.one_machine)
 
     builder = _choose_builder(world, topology, epoch)
     links = builder.connect(largest, pushed, has_exchanges)
