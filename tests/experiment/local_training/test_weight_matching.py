@@ -106,7 +106,7 @@ def test_exports_are_the_model_that_a_matched_evaluation_scores(tmp_path: Path) 
     assert score(module, data).loss == pytest.approx(last["test_loss"]) != metrics(plain)[-1]["test_loss"]
     for run in (plain, matched):
         for checkpoint in (None, "round-5"):
-            export(run, output=file, from_=checkpoint, weight_matching=run == plain)
+            export(run, output=file, force=True, from_=checkpoint, weight_matching=run == plain)
             torch.testing.assert_close(load_file(file), module.state_dict(), rtol=0, atol=0)
             metadata = safe_open(file, "pt").metadata()
             assert metadata["weight_matching"] == "true"
