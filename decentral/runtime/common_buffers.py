@@ -56,6 +56,12 @@ def list_copied(module: nn.Module, ignored: Collection[str]) -> list[str]:
     return names
 
 
+def read_buffers(module: nn.Module, names: Sequence[str]) -> dict[str, Tensor]:
+    """Return some buffers as they are now, since a forward pass may replace them; an empty one if it is gone."""
+    buffers = dict(module.named_buffers(remove_duplicate=False)) if names else {}
+    return {name: buffers[name] if name in buffers else torch.empty(0, device="cpu") for name in names}
+
+
 def _get_owner(module: nn.Module, name: str) -> nn.Module:
     return module.get_submodule(name.rpartition(".")[0])
 
@@ -170,12 +176,9 @@ class BufferBroadcast:
         is_due = is_check_due(self._count)
         if not (is_due or self._different):
             return
-        # Buffers are looked up anew, since a forward pass may replace them.
-        buffers = {
-            node: {name: module.get_buffer(name) for name in self._names} for node, module in self._modules.items()
-        }
+        buffers = {node: read_buffers(module, self._names) for node, module in self._modules.items()}
         if is_due:
             unknown = [name for name in self._names if name not in self._different]
             self._different.update(_select_different(self._driver, buffers, unknown))
         copies = [tuple(named[name].detach() for named in buffers.values()) for name in sorted(self._different)]
-        broadcast_copies(self._driver, copies)
+        broadcast_copies(self._driver, [tensors for tensors in copies if tensors[0].numel()])

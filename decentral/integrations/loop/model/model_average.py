@@ -19,7 +19,7 @@ from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.watch.watcher import Watcher
-from decentral.runtime.common_buffers import list_copied, list_statistics, merge_buffers
+from decentral.runtime.common_buffers import list_copied, list_statistics, merge_buffers, read_buffers
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Activity, Position
 from decentral.runtime.events import NodeEvent, log_event
@@ -82,6 +82,8 @@ class ModelAverage:
         self.replica = self.watcher.replica
         self.driver = self.replica.driver
         self.model = self.replica.model
+        # All ranks have these. Later, one may register a buffer that another lacks.
+        self._copied_names = list_copied(self.model.module, self.model.local_tensors.names)
 
     @contextmanager
     def use(self, patience_s: float, matching: "WeightMatching | None" = None) -> Iterator[nn.Module]:
@@ -277,14 +279,14 @@ class ModelAverage:
         if self.buffers == "local":
             return {}
         averaged = list_statistics(module, ignored)
-        copied = list_copied(module, ignored)
+        copied = self._copied_names
         if self.buffers == "average":
             averaged = [name for name, value in values.items() if value.is_floating_point() and name not in ignored]
             copied = []
         node = self.world.rank
         # Weight each node by its number of gradients: a hub has seen no sample, and so has no statistics.
         weights = {node: max(self.watcher.optimizer_steps, 1e-6)} if self.replica.works_on_request else None
-        return merge_buffers(self.driver, {node: values}, averaged, copied, weights)
+        return merge_buffers(self.driver, {node: {**read_buffers(module, copied), **values}}, averaged, copied, weights)
 
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use`: otherwise sums of training rounds could be added to the average."""

@@ -43,7 +43,7 @@ class Resumption:
     def __init__(self, world: World) -> None:
         self._world = world
         self.latest: LoopRecord | None = None
-        self._loaded_step: int | None = None  # until a loop has gone on from it
+        self._has_loaded = False  # until a loop has gone on from the loaded state
         self._has_record = True  # whether the loaded state says what its latest loop was
         self._has_skipped = False  # whether a finished loop was taken for the script's only one
 
@@ -51,20 +51,20 @@ class Resumption:
         """Return what a saved state needs for `see_load`."""
         return {_KEY: self.latest and self.latest._asdict()} if self._has_record else {}
 
-    def see_load(self, step: int, saved: Mapping[str, Any]) -> None:
-        """Note that the script has loaded a state of `decentral.state_dict`, which is at the job's step `step`."""
+    def see_load(self, saved: Mapping[str, Any]) -> None:
+        """Note that the script has loaded a state of `decentral.state_dict`."""
         self.forget_load()
-        self._loaded_step = step
+        self._has_loaded = True
         self._has_record = _KEY in saved
         self.latest = LoopRecord(**saved[_KEY]) if saved.get(_KEY) else None
 
     def forget_load(self) -> None:
         """Note that a loop goes on from the loaded state."""
-        self._loaded_step = None
+        self._has_loaded = False
         self._has_record = True
         self._has_skipped = False
 
-    def find_first_step(self, call: Call, next_step: int, *, is_first: bool) -> int:
+    def find_first_step(self, call: Call, job_step: int, next_step: int, *, is_first: bool) -> int:
         """Return the job's step at which a call begins, even if the job has completed that step.
 
         Args:
@@ -74,61 +74,59 @@ class Resumption:
         Raises:
             ConfigError: the call may stand for steps that are completed, or for new ones.
         """
-        step = self._loaded_step
-        has_record = self._has_record
-        has_skipped = self._has_skipped
+        steps = call.steps or 0
+        step = max(job_step, call.start or 0)
+        first: int | None = next_step
+        may_resume = steps > 0 and (self._has_loaded or is_first)
+        is_inferred = may_resume and call.epoch is None and bool(self._has_loaded or call.start)
+        if may_resume and call.epoch is not None:
+            first = self._find_start_of_epoch(steps, call.epoch, job_step)
+        elif is_inferred:
+            first = self._infer_first_step(call, steps, next_step, step)
+        if first is None:
+            raise ConfigError(
+                f"found optimizer.steps({steps}) after a checkpoint of step {step}, so it may stand for completed "
+                f"steps or for new ones; with one loop per epoch, write optimizer.steps({steps}, epoch=epoch); for "
+                f"{steps} further steps, optimizer.steps({step + steps}, start={step}); if the script repeats all its "
+                "loops, pass start=0 to the first"
+            )
+        # A loop that is just finished was taken for the script's only one. A further loop would disprove that.
+        is_unsure = is_inferred and call.start != 0 and first + steps == step and self._has_record
         self.forget_load()
-        if not call.steps or (step is None and not is_first):
-            return next_step
-        if call.epoch is not None:
-            return self._find_start_of_epoch(call.steps, call.epoch, step)
-        step = max(step or 0, call.start or 0)
-        if step <= next_step and not has_skipped:  # as after a rollback
-            return step
-        if call.start == 0:
-            return next_step
-        may_infer = (has_record or call.start) and not has_skipped
-        if may_infer and (first := self._infer_first_step(call, call.steps, next_step, step)) is not None:
-            return first
-        # Releases that wrote no record knew only scripts that repeat all their loops. And an error of a restarted rank
-        # would stop the other nodes, which train rightly whatever this rank does.
-        if self._world.returns or not (has_record or call.start):
-            self._warn_of_skip(call.steps, next_step, step)
-            return next_step
-        self._loaded_step = step
-        raise ConfigError(
-            f"found optimizer.steps({call.steps}) after a checkpoint of step {step}, so it may stand for completed "
-            f"steps or for new ones; with one loop per epoch, write optimizer.steps({call.steps}, epoch=epoch); for "
-            f"{call.steps} further steps, optimizer.steps({step + call.steps}, start={step}); if the script repeats "
-            "all its loops, pass start=0 to the first"
-        )
+        self._has_loaded = self._has_skipped = is_unsure and not self._world.returns
+        return first
 
-    def _find_start_of_epoch(self, steps: int, epoch: int, loaded_step: int | None) -> int:
+    def _find_start_of_epoch(self, steps: int, epoch: int, job_step: int) -> int:
         saved = self.latest
-        if loaded_step is None:
+        if not self._has_loaded:
             return epoch * steps
         if saved is not None and saved.epoch is not None:  # whose epochs may have had other lengths
             if saved.epoch < epoch:
-                return loaded_step
+                return job_step
             if saved.epoch == epoch and saved.end - saved.start == steps:
                 return saved.start
-        return min(epoch * steps, loaded_step)
+        return min(epoch * steps, job_step)
 
     def _infer_first_step(self, call: Call, steps: int, next_step: int, step: int) -> int | None:
         """Return the first step of a call without an epoch, at the checkpoint's `step`; None if that is unknown."""
-        saved = self.latest
-        if call.start is not None:
-            saved = LoopRecord(next_step, next_step + steps, None, is_running=True)
-        elif saved is None or saved.end - step == steps:  # a new loop, or the rest of the saved one
+        if self._has_skipped:
+            return None
+        if step <= next_step:  # as after a rollback
             return step
-        if saved.start != next_step or step > next_step + steps:
-            return None
-        if step < next_step + steps:
+        if call.start == 0:
             return next_step
-        if not saved.is_running:  # saved after an epoch, perhaps
-            return None
-        self._loaded_step = step
-        self._has_skipped = True
+        saved = LoopRecord(next_step, next_step + steps, None, is_running=True) if call.start else self.latest
+        if self._has_record or call.start:
+            if not call.start and (saved is None or saved.end - step == steps):  # a new loop, or the saved one's rest
+                return step
+            # A state from after the end of a loop may be that of an epoch, which a further one is to follow.
+            if saved is not None and saved.start == next_step and step < next_step + steps + saved.is_running:
+                return next_step
+            if not self._world.returns:
+                return None
+        # Releases that wrote no record knew only scripts that repeat all their loops. And an error of a restarted rank
+        # would stop the other nodes, which train rightly whatever this rank does.
+        self._warn_of_skip(steps, next_step, step)
         return next_step
 
     def _warn_of_skip(self, steps: int, first: int, step: int) -> None:

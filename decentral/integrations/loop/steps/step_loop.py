@@ -155,7 +155,7 @@ class StepLoop:
         self.job_step = saved.get("job_step", self._replica.round)
         self.newest_state.see_load(self.job_step, saved)
         if self._call is None:  # a call that is under way keeps its end
-            self._resumption.see_load(self.job_step, saved)
+            self._resumption.see_load(saved)
 
     def _record_call(self, *, is_running: bool) -> None:
         call = self._call
@@ -252,7 +252,7 @@ class StepLoop:
         if self._calls >= self._budget.call:  # otherwise the budget is that of the job, which is further
             next_step = self._find_next_start()
             is_first = not (self._calls or self._replica.step_count)
-            first = self._resumption.find_first_step(call, next_step, is_first=is_first)
+            first = self._resumption.find_first_step(call, self.job_step, next_step, is_first=is_first)
             self._budget.end += first - next_step
             # A script that begins at a later epoch has loaded its own checkpoint. A restarted one gets the job's step.
             if is_first and first > self.job_step and not self._world.returns:

@@ -15,7 +15,7 @@ from typing import Any
 
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.replica import Replica
-from decentral.runtime.common_buffers import compute_checksum, is_check_due, may_lose_nodes
+from decentral.runtime.common_buffers import compute_checksum, is_check_due, may_lose_nodes, read_buffers
 from decentral.runtime.transport.store.errors import StoreError
 
 _KEPT_MOMENTS = 3
@@ -98,8 +98,8 @@ class CommonValues:
             if rates == self._earlier_rates and self._must_agree:
                 values["resting"] = {"first rates": self._first_rates}
         if replica.round.bit_count() == 1:
-            module = replica.model.module
-            values["buffer"] = {name: compute_checksum(module.get_buffer(name)) for name in self.compared_buffers}
+            buffers = read_buffers(replica.model.module, self.compared_buffers)
+            values["buffer"] = {name: compute_checksum(buffer) for name, buffer in buffers.items()}
         self._moments = dict([*self._moments.items(), (moment, values)][-_KEPT_MOMENTS:])
         with suppress(StoreError):  # the store is gone
             self._coordination.post(_BOARD, self._moments)

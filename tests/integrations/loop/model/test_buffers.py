@@ -84,6 +84,24 @@ def test_the_averaged_model_has_the_codebook_of_one_node(name: str) -> None:
     assert averages[0]["codebook"].any() or not class_of(name).works_on_request  # not the hub's, which is idle
 
 
+def test_buffers_that_come_go_or_grow_on_one_rank_stay_as_they_are() -> None:
+    def work(session: Session) -> None:
+        rank = session.world.rank
+        model: Any = nn.Linear(3, 1)
+        for name, buffer in {"comes": None, "goes": torch.zeros(1), "grows": torch.zeros(1)}.items():
+            model.register_buffer(name, buffer)
+        _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.01))
+        if rank:
+            model.comes = model.grows = torch.ones(2)
+            model.goes = None
+        model(torch.ones(3) + rank).backward()
+        optimizer.step()
+        with session.find_wrapped(model).use_average(20.0):
+            assert model.grows.tolist() == ([1, 1] if rank else [0])
+
+    in_sessions(work, 2)
+
+
 @pytest.mark.parametrize(("buffers", "codebook"), [("local", [2, 4, 6]), ("average", [4, 4, 4])])
 def test_nodes_keep_or_average_their_buffers_if_asked_to(buffers: str, codebook: list[int]) -> None:
     assert [averaged["codebook"][0] for averaged, _ in train(2, buffers=buffers)] == codebook

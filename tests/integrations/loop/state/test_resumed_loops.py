@@ -151,6 +151,14 @@ def test_a_loop_after_a_rollback_takes_its_own_number_of_steps() -> None:
     assert script.train(4)[8:] == [4, 5, 6, 7]
 
 
+def test_the_first_loop_after_plain_steps_takes_its_own_number_of_steps() -> None:
+    first = start()
+    first.loop.train(range(5))
+    script = start(first.save())
+    script.loop.train(range(2))
+    assert script.train(3) == [7, 8, 9]
+
+
 def test_a_state_of_an_earlier_release_resumes_as_it_did() -> None:
     first = start()
     first.train(4)
