@@ -20,6 +20,7 @@ exists, delete the module. Patches hold no logic of training: they import only `
     lazy_dynamo            optimizers without importing dynamo         bypassing decorators of torch.optim
     module_hooks           hooks that copies of a module do not have   setting the module's `__reduce_ex__`
     nccl_use               whether NCCL has connected                  private names of torch's groups
+    plateau_metric         one metric for `ReduceLROnPlateau`          replacing the class's `step`
     replaced_print         numba in a script that has its own `print`  replacing `print` while numba loads
     schedulers             the schedulers of an optimizer              `instances`; private attributes
     spawned_process        whether a worker imports the main script    a private flag of multiprocessing

@@ -1,9 +1,9 @@
-"""Compute the averaged model of a run: the mean of the nodes' parameters and of their running statistics.
+"""Compute the averaged model of a run: the mean of the nodes' parameters. `common_buffers.py` has its buffers.
 
 Arguments are given by hosted node. The hosted nodes are those of this process: one on a rank, and all in a simulator.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor, nn
@@ -79,33 +79,6 @@ def _average(driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int
     return mean.add_(correction)
 
 
-def average_buffers(
-    driver: Driver, buffers: Mapping[int, Mapping[str, Tensor]], hub: int | None = None
-) -> dict[str, Tensor]:
-    """Return the means of the floating-point buffers over all nodes, by name. All nodes call this together.
-
-    If the model has no such buffers, nothing is sent.
-
-    Args:
-        buffers: the buffers of each hosted node, by name.
-        hub: the node that is a hub, if any. A hub trains nothing, so its running statistics are left out.
-    """
-    means: dict[str, Tensor] = {}
-    first_buffers = buffers[driver.hosted_nodes[0]]
-    floating = {name: buffer for name, buffer in first_buffers.items() if buffer.is_floating_point() and buffer.numel()}
-    for dtype in dict.fromkeys(buffer.dtype for buffer in floating.values()):
-        names = [name for name, buffer in floating.items() if buffer.dtype == dtype]
-        vectors = {node: _flatten_buffers(node_buffers, names) for node, node_buffers in buffers.items()}
-        weights = None
-        if hub is not None:
-            weights = {node: 0.0 if node == hub else 1.0 for node in buffers}
-            vectors = {node: vector * weights[node] for node, vector in vectors.items()}
-        mean = average_vectors(driver, vectors, weights)
-        parts = mean.split([floating[name].numel() for name in names])  # type: ignore[no-untyped-call]
-        means |= {name: part.view_as(floating[name]).to(dtype) for name, part in zip(names, parts, strict=True)}
-    return means
-
-
 def to_summation_dtype(tensor: Tensor) -> Tensor:
     """Return the tensor in float32 at least: a sum over many nodes would lose bits or overflow in a smaller dtype."""
     return tensor.to(torch.promote_types(tensor.dtype, torch.float32))
@@ -116,7 +89,3 @@ def load_buffers(module: nn.Module, values: Mapping[str, Tensor]) -> None:
     buffers = dict(module.named_buffers())
     for name, tensor in values.items():
         buffers[name].copy_(tensor)
-
-
-def _flatten_buffers(buffers: Mapping[str, Tensor], names: Sequence[str]) -> Tensor:
-    return torch.cat([to_summation_dtype(buffers[name].detach().reshape(-1)) for name in names])
