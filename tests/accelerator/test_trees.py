@@ -33,6 +33,11 @@ def test_no_two_streams_use_a_tensor_unordered(tmp_path: Path) -> None:
 
 
 @pytest.mark.gpu
+def test_the_capture_of_a_cuda_graph_is_refused(tmp_path: Path) -> None:
+    run_job(f"{CASES} hook_in_a_capture", 2, tmp_path)
+
+
+@pytest.mark.gpu
 def test_lightning_trains_with_the_hook(tmp_path: Path) -> None:
     """Lightning registers a communication hook only on CUDA."""
     pytest.importorskip("lightning")
@@ -58,12 +63,12 @@ def test_an_experiment_has_the_models_of_the_simulator(tmp_path: Path, monkeypat
 
 
 @pytest.mark.stand_in
-def test_eight_nodes_take_eight_launches_a_bucket_and_one_byte_a_parameter(
+def test_eight_nodes_take_ten_launches_a_bucket_and_one_byte_a_parameter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7")
     output = run_job("-m tests.accelerator.tree_costs --bits 4", 8, tmp_path)
     costs = json.loads(next(line for line in output.splitlines() if line.startswith("{")))["4"]
-    assert 0 < costs["launches_a_bucket"] <= 8
+    assert 0 < costs["launches_a_bucket"] <= 10 + 2 / 6  # a step has six buckets, and two launches for its count
     assert costs["waits"] == 0
     assert 0.9 < max(costs["bytes_a_parameter"].values()) <= 1

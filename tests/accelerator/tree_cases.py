@@ -8,6 +8,7 @@ from copy import deepcopy
 from typing import Any
 
 import networkx as nx
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -96,6 +97,44 @@ def check_means(state: Any, dtype: torch.dtype = torch.float32, hook: Callable[.
         assert 0 < (found - exact).norm() < TOLERANCES[state.bits] * exact.norm(), (state.topology, state.bits, step)
 
 
+def check_loads_masks_and_accumulation(state: Any, dtype: torch.dtype = torch.float32) -> None:
+    """Assert that none of them makes the hook wait after its first steps."""
+    local = build_model().to("cuda", dtype)
+    model = DistributedDataParallel(deepcopy(local), bucket_cap_mb=0.0005)
+    kept = (torch.arange(33 * 19, device="cuda") % 3 == 0).view(33, 19)
+    for network in (local, model.module):
+        network[0].weight.register_hook(kept.mul)
+    model.register_comm_hook(state, hook_without_waits)
+    for step in range(12):
+        if step == 4 and dist.get_rank() == 1:
+            state.load_state_dict({"step": 100, "errors": []})
+        for replica in (local, model):
+            compute_loss(replica, step).backward()
+    found = read_gradient(model)
+    exact = gather(read_gradient(local)).mean(0)
+    assert_equal_on_all_ranks(found)
+    assert (found - exact).norm() < TOLERANCES[state.bits] / 2 * exact.norm()
+    assert not model.module[0].weight.grad[~kept].any()
+
+
+def hook_in_a_capture() -> None:
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    stream = torch.cuda.Stream()
+    with torch.cuda.stream(stream):
+        model = DistributedDataParallel(build_model().cuda())
+        model.register_comm_hook(decentral.TreeState(), decentral.tree_hook)
+        inputs = torch.ones(16, 19, device="cuda")
+        for _ in range(DDP_TIMED_STEPS + 1):
+            model(inputs).sum().backward()
+    with (
+        pytest.raises(Exception, match="capture of a CUDA graph"),
+        torch.cuda.graph(torch.cuda.CUDAGraph(), stream=stream),
+    ):
+        model(inputs).sum().backward()
+    dist.destroy_process_group()
+
+
 def hook_after_torch() -> None:
     choose_gpu()
     dist.init_process_group("nccl", device_id=torch.cuda.current_device())
@@ -103,6 +142,8 @@ def hook_after_torch() -> None:
     check_means(decentral.TreeState("ring", bits=2), torch.bfloat16)
     check_means(decentral.TreeState(nx.path_graph(dist.get_world_size()), bits=16))
     check_means(decentral.TreeState(ranks_per_node=2), torch.bfloat16)
+    check_loads_masks_and_accumulation(decentral.TreeState())
+    check_loads_masks_and_accumulation(decentral.TreeState(ranks_per_node=2), torch.bfloat16)
     check_means(decentral.TreeState("auto"))
     assert_communicators(1)
     dist.destroy_process_group()
@@ -138,6 +179,7 @@ def hook_under_sanitizer() -> None:
     dist.init_process_group("nccl", device_id=torch.cuda.current_device())
     # Below 4 bits all lanes may set one flag, by an atomic operation that the sanitizer takes for a race.
     check_means(decentral.TreeState(bits=4), hook=decentral.tree_hook)
+    check_loads_masks_and_accumulation(decentral.TreeState(bits=4))
     dist.destroy_process_group()
 
 

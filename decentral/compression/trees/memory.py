@@ -58,8 +58,8 @@ class TreeMemory:
     def begin_step(self, device: torch.device) -> StepCount:
         """Count an average of the whole gradient, which is computed on a device."""
         self.step += 1
-        self.nonfinite = self.nonfinite.to(device)
-        self.lead = self.lead.to(device)
+        self.nonfinite = self.nonfinite.to(device, non_blocking=device.type != "cpu")
+        self.lead = self.lead.to(device, non_blocking=device.type != "cpu")
         return StepCount(self.step, self.lead)
 
     def join_errors(self, numbers: Sequence[int], sizes: Sequence[int], device: torch.device) -> Tensor:

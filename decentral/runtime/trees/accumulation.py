@@ -29,8 +29,11 @@ class Accumulation:
         """Copy the gradients of some parameters, if nothing has been added to them since their average."""
         for parameter in parameters:
             version = self._versions.pop(parameter, None)
-            if version == parameter._version and parameter.grad is not None and not parameter.grad.is_sparse:
-                self._means[parameter] = get_shard(parameter.grad).detach().clone()
+            if version != parameter._version or parameter.grad is None or parameter.grad.is_sparse:
+                continue
+            mean = get_shard(parameter.grad).detach()
+            if not mean.is_cpu or mean.any():  # a fused optimizer leaves the version, and a script may keep zeros
+                self._means[parameter] = mean.clone()
 
     def pop_means(self, parameters: Sequence[Tensor]) -> list[Tensor | None]:
         """Return the mean that each parameter's gradient contains, or None. Call it when they are averaged again."""
