@@ -188,7 +188,9 @@ class LinkSettings(Section):
             default_key = "latency_s" if key == "latencies" else "node_rate_bit_s" if is_of_hosts else "rate_bit_s"
             gaps = [pair for pair in gaps if default_key not in listed.get(pair, ())]
             if gaps and default_key not in self.model_fields_set:
-                raise ConfigError(f"{file}: {_describe_gaps(gaps, key, default_key)}", (*self.path, key))
+                may_be_graph = not is_of_hosts and self.topology is not None and self.network is None
+                other = "; if those pairs have no link, name their graph as `network`" if may_be_graph else ""
+                raise ConfigError(f"{file}: {_describe_gaps(gaps, key, default_key)}{other}", (*self.path, key))
 
     def map_links(self, nodes: int) -> dict[tuple[int, int], Any]:
         """Return the entries of `links` by sender and receiver; raise ConfigError if one names no two nodes."""

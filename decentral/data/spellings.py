@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from unicodedata import normalize
 
 import numpy as np
 
@@ -39,10 +40,12 @@ def choose_spellings(texts: Iterable[str], place: str, section: Section) -> dict
     if section.spellings == "keep" or section.predates_checks:
         return {}
     groups = group_spellings(texts)
-    if groups and section.spellings is None:
+    # Both Unicode forms of an accented letter are the same letter.
+    doubtful = [group for group in groups if len({normalize("NFC", text) for text in group}) > 1]
+    if doubtful and section.spellings is None:
         raise ConfigError(
-            f"{section.name}: found {list_spellings(groups)} in {place}; set `spellings: merge` if they mean the same, "
-            "or else `spellings: keep`"
+            f"{section.name}: found {list_spellings(doubtful)} in {place}; set `spellings: merge` if they mean the "
+            "same, or else `spellings: keep`"
         )
     return {text: group[0] for group in groups for text in group[1:]}
 

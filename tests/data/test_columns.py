@@ -199,6 +199,8 @@ def test_categories_that_are_spelled_in_two_ways(tmp_path):
     assert "found 'Bern' and 'bern' in column 'town'" in fault(load_table, tmp_path, table)
     town, unit = load_table(tmp_path, table, spellings="merge")[0].encoding.inputs[2:]
     assert (town.categories, unit.categories) == (["Bern", "Oslo"], ["M", "k", "m"])
+    accented = TABLE.assign(town=np.resize(["Z\u00fcrich", "Zu\u0308rich", "Oslo"], ROWS))
+    assert len(load_table(tmp_path, accented)[0].encoding.inputs[2].categories) == 2
 
 
 GAPS = replace_cells(replace_cells(TABLE, "age", [5, 6], None), "town", [9], "?")

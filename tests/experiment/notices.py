@@ -21,7 +21,6 @@ LAST_STEPS = r"the local steps of the last \d+ of \d+ rounds do not reach the se
 LATE_SCHEDULE = "the learning-rate schedule has .*in rounds, but the run"
 LONG_CURRICULUM = r"order. \S+ uses all samples only after"
 NOTHING_LEFT = r"all \d+ rounds are already trained"
-SAME_SAMPLES = r"the test samples of \S+ are training samples too"
 SCALED_RATE = r".*the learning rate is lr \* "
 SMALL_NODES = r"\d+ of \d+ nodes hold fewer samples than batch_size"
 STARVING_DECAY = r"`decay. \S+` shrinks the learning rate"

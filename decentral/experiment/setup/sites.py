@@ -15,6 +15,7 @@ from decentral.config.resolved_methods import ResolvedMethod
 from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice, UnitWarning
 from decentral.data.loading import open_sites
+from decentral.data.split_checks import check_split
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError
 from decentral.experiment.setup.privacy_leaks import SITES, protects_own_data
 from decentral.experiment.training.task import Task
@@ -49,7 +50,8 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
                 warnings.simplefilter("ignore" if world.one_machine else "always", category)
             print_warnings()
         try:
-            return sites.load_own(world.rank, world.gather_texts)
+            data = sites.load_own(world.rank, world.gather_texts)
+            _check_all_splits(data, experiment, world)
         except (ConfigError, MissingEnvironmentError) as error:
             if not world.returns:
                 # Wait for the other ranks: exiting now might take away texts that they have yet to read.
@@ -64,6 +66,20 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
             public_error = type(error)(notes[-1])
             public_error.echo = True
             raise public_error from None
+    return data
+
+
+def _check_all_splits(data: Data, experiment: Experiment, world: World) -> None:
+    """Raise ConfigError on all ranks if the test samples of any site are refused, so that none waits for that site."""
+    refusal = ""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the run's task gives the same warnings
+            check_split(data, experiment)
+    except ConfigError as error:
+        refusal = str(error)
+    for node, text in enumerate(world.gather_texts("sites/split", refusal)):
+        if text:
+            raise ConfigError(f"at node {node}, {text}", experiment.data.path)
 
 
 def load_present_sites(experiment: Experiment) -> Data | None:

@@ -207,7 +207,7 @@ def test_other_samples_are_refused(tmp_path: Path) -> None:
         "import torch\ndef load():\n    x, y = torch.full((40, 4), {}), torch.arange(40) % 2\n    return x, y, x, y\n"
     )
     (tmp_path / "changing_data.py").write_text(code.format("1.0"))
-    place = Place(tmp_path, data="changing_data:load", model="linear", batch_size=4)
+    place = Place(tmp_path, data="changing_data:load", model="linear", batch_size=4, test_may_have=["training-samples"])
     place.simulate("run", rounds=5)
     del sys.modules["changing_data"]
     (tmp_path / "changing_data.py").write_text(code.format("22.0"))

@@ -93,6 +93,18 @@ def test_the_error_that_a_supervisor_passes_on_quotes_no_value(file: Path, capsy
     assert "secret" in capsys.readouterr().err
 
 
+def test_all_sites_stop_if_one_tests_on_its_training_rows(file: Path) -> None:
+    for site in range(3):
+        write_rows(file.parent / f"test-{site}.csv", draw_rows(1 if site == 1 else 5, 12))
+    experiment = load_experiment(file, ['data={name: "site-{node}.csv", test: "test-{node}.csv"}']).experiment
+
+    def work(world: World) -> None:
+        with pytest.raises(ConfigError, match=r"^at node 1, the test samples .* are training samples too"):
+            load_own_site(experiment, world)
+
+    on_ranks(3, work)
+
+
 def test_a_column_splits_one_table(file: Path) -> None:
     rows = [
         row | {"site": name, "n": n}
