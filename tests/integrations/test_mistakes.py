@@ -24,6 +24,8 @@ MISTAKES = {
     "init": ("decentral.init(survive=True)", 'as in init({"survive": True})'),
     "no init": ("decentral.wrap(model, optimizer)", "decentral.init() has not been called"),
     "wrap": ('decentral.init(); decentral.wrap(model, optimizer, algorithm="dsg")', "did you mean 'dsgd'?"),
+    "keyword": ("decentral.init(); decentral.wrap(model, optimizer, bits=4)", 'as in algorithm={"name": "dsgd"'),
+    "hook": ("decentral.TreeState(bits=3)", "found bits=3; required: one of 1, 2, 4"),
     "torch's hook is last": (
         'decentral.init(); torch.distributed.init_process_group("gloo"); decentral.wrap(model, optimizer, samples=0)',
         "found samples=0",
@@ -99,3 +101,10 @@ def test_supervise_advises_survive_only_where_it_works(method: str, is_advised: 
         (tmp_path / "train.py").write_text(SCRIPT.format(KILLED.format(transport={"survive": True}, method=method)))
         code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", "3", "--restarts", "0", "train.py")
         assert code == 0, log
+
+
+@pytest.mark.processes
+def test_supervise_does_not_take_a_script_without_init_for_one_that_was_still_connecting(tmp_path: Path) -> None:
+    code, log = run_script(tmp_path, "supervise", "os.kill(os.getpid(), 9)")
+    assert code == 4
+    assert "the others were stopped; start the job again" in log

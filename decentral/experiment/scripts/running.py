@@ -21,6 +21,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.scripts.rank_logs import RunLogs, TimedValue, find_arrival
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.measurement.step_log import STOP_FILE
+from decentral.runtime.launch.launch_order import build_order_variables
 from decentral.runtime.launch.process_settings import end_with_parent
 
 LOG_FILE = "output.log"
@@ -73,7 +74,7 @@ def run_command(
     outcome = Outcome()
     # The folder of this Python comes last, for a torchrun beside it whose environment is not activated.
     path = os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)])
-    environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PATH": path, **variables}
+    environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PATH": path, **build_order_variables(), **variables}
     try:
         process = subprocess.Popen(
             command,
@@ -107,7 +108,8 @@ def run_command(
 
 def _read_output(stream: IO[str], path: Path, target: Target | None, printed: list[TimedValue]) -> None:
     """Copy the output to a file as it comes, and append the matches of the target's pattern to `printed`."""
-    with path.open("w", encoding="utf-8") as log:
+    # After an error the stream is closed, or the script would wait for ever once its pipe is full.
+    with stream, path.open("w", encoding="utf-8") as log:
         for line in stream:
             at = time()
             log.write(line)

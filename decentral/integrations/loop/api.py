@@ -34,6 +34,7 @@ from decentral.integrations.loop.session import read_optimizer
 from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
 from decentral.integrations.loop.steps.joining import Joined
 from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.integrations.mistakes import entry_point
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.events import log_event
 from decentral.topology.node_labels import GraphOrTurns
@@ -65,6 +66,7 @@ __all__ = [
 ]
 
 
+@entry_point('give the options of a method in a mapping, as in algorithm={"name": "dsgd", "every": 4}')
 def wrap(
     model: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],

@@ -5,6 +5,7 @@ supervises one rank, so the launcher sees no failure; `decentral join` does the 
 ranks of a host when one fails, so each rank gets its own context of that launcher.
 """
 
+import os
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -432,7 +433,7 @@ class Supervisor:
             return self._describe_failure(rank, failure)
         if not are_all_linked(self._store, self._size):
             # A script that has published no rules may never call `decentral.init`, as with `tree_hook`.
-            may_link = SUPERVISED_SCRIPT not in self._variables[rank] or self._ending.has_rules()
+            may_link = SUPERVISED_SCRIPT not in os.environ or self._ending.has_rules()
             return self._explain_loss(_TOO_EARLY if may_link else _NEEDS_ALL)
         self._liveness.declare_dead(rank)
         if is_own:
