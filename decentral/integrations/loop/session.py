@@ -65,6 +65,7 @@ from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.world import World
+from decentral.runtime.momenta import read_momenta
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.shards import is_sharded, reshard
 from decentral.topology.node_labels import GraphOrTurns
@@ -201,7 +202,8 @@ class Session:
         watcher.log = self._log
         self._log = None
         if watcher.log is not None:
-            watcher.log.describe(plan.description, lambda: replica.transports)
+            momenta = read_momenta(plan.node_plan.algorithm, plan.local.example)
+            watcher.log.describe(plan.description, lambda: replica.transports, max(momenta))
         return watcher
 
     def link_neighbors(self, network: "Network", device: torch.device) -> "Neighbors":

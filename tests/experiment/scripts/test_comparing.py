@@ -275,6 +275,9 @@ def test_runs_that_lacked_processor_time_name_no_winner(tmp_path: Path) -> None:
     assert judge(cpu_wait=0.05)[0] == "faster"
     starved = "no difference shown", "A run waited 50% of its time for a CPU; give each rank an idle core."
     assert judge(cpu_wait=0.5) == judge(2, cpu_wait=None, other_cores=2.0) == judge(1, cpu_wait=None) == starved
+    found.variants[0].momentum = 0.9
+    found.variants[1].momentum = 0.0
+    assert "Only one side has momentum." in build_verdict(build_comparison(found)).format_lines()[-1]
     for variant in found.variants:
         variant.runs = [variant.runs[0].model_copy(update={"step_s": seconds}) for seconds in (1, 2)]
     (scatter, _) = build_notes(found.variants, found.variants[1], has_target=False)
@@ -360,6 +363,7 @@ def test_a_script_under_torchrun_ends_when_its_last_rank_has_arrived(tmp_path: P
     document = json.loads(done.stdout)
     assert [variant["method"][:4] for variant in document["variants"]] == ["DSGD", "DDP("]
     assert document["ranks"] == 2
+    assert [variant["momentum"] for variant in document["variants"]] == [0, 0]
     assert [variant["transport"] for variant in document["variants"]] == ["shared memory"] * 2
     assert "Messages: shared memory." in (tmp_path / document["report"]).read_text()
     for variant in document["variants"]:
@@ -367,3 +371,4 @@ def test_a_script_under_torchrun_ends_when_its_last_rank_has_arrived(tmp_path: P
         assert run["steps"] > 40
         assert 0 < run["arrived_s"] <= run["seconds"]
         assert run["step_bytes"] > 0
+        assert 0 <= run["cpu_wait"] <= 1
