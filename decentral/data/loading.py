@@ -213,7 +213,7 @@ def _load_path(section: config.TableFile | config.DataFolder, **options: Any) ->
 
     if isinstance(section, config.DataFolder):
         return load_folder(section, **options)
-    if section.standardize_by == "test":
+    if section.standardize_by == "test" and not section.is_local:
         from decentral.data.public_encoding import load_by_test_rows
 
         return load_by_test_rows(section, *(options[key] for key in ("folder", "dtype", "targets", "origin")))
@@ -228,6 +228,9 @@ def open_sites(
     """Return the sites of local data, whose tables are yet to be loaded; see `load_data`."""
     from decentral.data.site_data import Sites  # needs pyarrow
 
+    if section.standardize_by == "test":
+        problem = "found test, but sites standardize by the training rows of all sites"
+        raise ConfigError(f"{problem}; remove standardize_by, or use one table", (*section.path, "standardize_by"))
     return Sites(section, nodes, folder, dtype, targets)
 
 

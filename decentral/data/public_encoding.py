@@ -37,9 +37,9 @@ def load_by_test_rows(
     Raises:
         ConfigError: there is no test file, a file is at fault, or the training rows do not fit the test rows.
     """
-    if section.test is None or section.is_local:
+    if section.test is None:
         raise ConfigError(
-            "standardize_by: test publishes the scales and categories of the test rows, so it needs one table and a "
+            "standardize_by: test publishes the scales and categories of the test rows, so it needs a "
             "separate file of public or made-up rows; give that file as `test`",
             (*section.path, "standardize_by"),
         )
@@ -88,9 +88,8 @@ def _read_training_rows(path: Path, section: config.TableFile, encoding: Encodin
     table = drop_incomplete_rows(table, None, ColumnChoice(target, inputs, {}), section)[0]
     with warnings.catch_warnings(action="ignore"):  # they would quote the rare categories, also into logs
         matched = {column.name: match_texts(table.columns[column.name], column) for column in categories}
-    return replace(
-        table, columns=LazyColumns(table.columns, lambda name: matched.get(name, table.columns[name]))
-    ), target
+    columns = LazyColumns(table.columns, lambda name: matched.get(name, table.columns[name]))
+    return replace(table, columns=columns), target
 
 
 def _encode_targets(train: Table, name: str, encoding: Encoding, public: Data, section: config.TableFile) -> Tensor:

@@ -85,6 +85,7 @@ def test_what_would_leak_is_refused(decentral: Command, tmp_path: Path) -> None:
     refusals = {
         ("simulate", "-s", "data=./patients.csv"): "set data.standardize_by: test",
         ("simulate", "-s", "data.test=null"): "give that file as `test`",
+        ("simulate", "-s", "data.local=true"): "remove standardize_by, or use one table",
         ("simulate", "-s", "data.name=other.csv"): "add a row of each class to public.csv",
         ("speedup", "--simulated", "-s", "seeds=[0, 1]"): "give one seed",
         ("speedup", "--simulated", "-s", "baselines=[{algorithm: allreduce}]"): "set baselines: []",
