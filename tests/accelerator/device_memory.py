@@ -26,7 +26,8 @@ def measure_bytes(dtype: torch.dtype) -> float:
     layers = (torch.nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype, device="cuda") for _ in range(LAYERS))
     model = torch.nn.Sequential(*layers)
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)  # whose temporaries are those of one tensor
-    model, optimizer = decentral.wrap(model, optimizer, algorithm="streaming", topology="auto")
+    algorithm = {"name": "streaming", "outer_momentum": "auto"}
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
     for _ in range(2):
         for _ in range(STEPS):
             optimizer.begin_round()

@@ -76,7 +76,7 @@ def receive_late() -> None:
 def stream_beside_a_graph() -> None:
     decentral.init(timeout_s=60)
     choose_gpu()
-    algorithm = {"name": "streaming", "bits": 8, "outer_momentum": 0}
+    algorithm = {"name": "streaming", "bits": 8, "max_slowdown": 1}
     model, optimizer = wrap_zeros(2048, torch.bfloat16, algorithm=algorithm)
     torch.cuda.synchronize()
     with torch.cuda.stream(torch.cuda.Stream()):

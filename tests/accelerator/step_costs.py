@@ -32,7 +32,7 @@ TENSORS = 256
 STALLED_STEPS = 2
 DDP_TIMED_STEPS = 10  # in these first steps, and in each hundredth, DDP waits for the GPU to time itself
 PIECE = pieces.GPU_PIECE_BYTES // 4
-AUTO = {"algorithm": {"name": "streaming", "schedule": "auto"}, "topology": "auto"}
+AUTO = {"algorithm": {"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}, "topology": "auto"}
 
 
 class Method(NamedTuple):

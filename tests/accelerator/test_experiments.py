@@ -26,7 +26,7 @@ FAMILIES = {
 }
 FURTHER_WAYS = {
     "overlap": {"name": "dsgd", "order": "adapt-while-communicate"},
-    "side stream": {"name": "streaming", "schedule": {"delay": 2}},
+    "side stream": {"name": "streaming", "outer_momentum": "auto", "schedule": {"delay": 2}},
     "collective": "allreduce",
     "torch's group": "ddp",
 }
@@ -64,7 +64,7 @@ def test_each_rank_has_one_communicator_for_its_links_and_sends_only_to_neighbor
     nodes = 16 if IS_ON_STAND_IN else count_ranks(4) // 2 * 2
     if IS_ON_STAND_IN:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(nodes))))
-    algorithm = {"name": "streaming", "schedule": {"pass_steps": 8, "delay": 2}}
+    algorithm = {"name": "streaming", "outer_momentum": "auto", "schedule": {"pass_steps": 8, "delay": 2}}
     experiment = build_experiment(algorithm, nodes) | {"topology": "hypercube", "rounds": 12}
     transport = {"name": "nccl", "timeout_s": 600, "connect_timeout_s": 600}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(experiment | {"transport": transport}))

@@ -73,7 +73,7 @@ def test_models_meet_behind_a_queue_and_no_step_waits_for_it() -> None:
     def work(session: Session) -> int:
         model = torch.nn.Linear(64, 1, bias=False)
         torch.nn.init.zeros_(model.weight)
-        algorithm = {"name": "streaming", "fragment": 8, "outer_momentum": 0}
+        algorithm = {"name": "streaming", "fragment": 8, "max_slowdown": 1}
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 1.0), algorithm=algorithm)
         model.weight.grad = torch.full((1, 64), 1.0 - 2 * session.world.rank)
         optimizer.step()

@@ -50,7 +50,7 @@ COMPRESSORS: list[dict[str, Any]] = [
 TREES = {1: torch.float16, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64, 16: torch.float32, 32: torch.bfloat16}
 BUCKETS = [[Matrix(1, 1)], [Matrix(64, 64)] * 16, [Matrix(33, 301), Matrix(77, 1)]]
 JOBS: list[dict[str, Any]] = [
-    {"name": "streaming", "schedule": {"pass_steps": 1}},
+    {"name": "streaming", "outer_momentum": "auto", "schedule": {"pass_steps": 1}},
     {"name": "qg-dsgdm"},
     {"name": "dsgd", "compression": "fp16"},
     {"name": "ef14", "compression": "bf16"},

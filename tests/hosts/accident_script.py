@@ -28,7 +28,8 @@ teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
 model = nn.Sequential(nn.Linear(32, 64), nn.Tanh() if "TANH" in os.environ else nn.ReLU(), nn.Linear(64, 10))
 torch.manual_seed(os.getpid())
 inner = torch.optim.SGD(model.parameters(), RATE, momentum=0.9)
-_, optimizer = decentral.wrap(model, inner, algorithm="streaming", topology="auto")
+algorithm = {"name": "streaming", "outer_momentum": "auto", "max_slowdown": 1}  # all nodes have the same data
+_, optimizer = decentral.wrap(model, inner, algorithm=algorithm, topology="auto")
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * STEPS)
 
 checkpoint = Path("checkpoint.pt")

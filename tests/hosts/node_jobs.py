@@ -60,7 +60,7 @@ if decentral.local_rank() == 0:
     Path(sys.argv[1]).write_text(json.dumps(results))
 decentral.shutdown()
 """
-STREAMING = {"algorithm": {"name": "streaming", "budget": 1.0}, "topology": "auto"}
+STREAMING = {"algorithm": {"name": "streaming", "outer_momentum": "auto", "budget": 1.0}, "topology": "auto"}
 """All hosts share two cores, and the line is to be the limit."""
 TRAINER = """\
 import sys

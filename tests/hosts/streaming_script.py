@@ -24,7 +24,8 @@ model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.L
 Path("first-weights").write_bytes(model[0].weight.detach().numpy().tobytes())
 optimizer = torch.optim.SGD(model.parameters(), float(os.environ.get("RATE", 0.02)), momentum=0.9)
 topology = os.environ.get("TOPOLOGY", "auto")
-model, optimizer = decentral.wrap(model, optimizer, algorithm="streaming", topology=topology)
+algorithm = {"name": "streaming", "outer_momentum": "auto", "max_slowdown": 1}  # all nodes have the same data
+model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology=topology)
 steps, epochs = int(os.environ.get("STEPS", 100)), int(os.environ.get("EPOCHS", 2))
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, steps * epochs)
 with open(f"steps-{decentral.rank()}", "a", buffering=1) as log:

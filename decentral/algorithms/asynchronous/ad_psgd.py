@@ -19,6 +19,9 @@ graph works, and if nothing changes meanwhile, both nodes end with the same mode
 messages after each gradient. A slow node therefore replies late, and the requester sends no further request until the
 reply arrives.
 
+As in the paper, all steps have equal weight. So the method minimizes sum_i p_i f_i, where f_i is node i's loss and p_i
+its fraction of all steps: with non-IID data, the model is biased toward fast nodes.
+
 If all nodes are equally fast, messages take no time and a graph schedule pairs the nodes, all requests cross, and this
 is D-SGD over these matchings in the order adapt-while-communicate, bit for bit.
 

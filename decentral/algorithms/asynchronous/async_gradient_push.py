@@ -17,6 +17,9 @@ z + z' - z, as in SGP), a node with little weight would move its model by eta g 
 fast and messages take no time, this is SGP bit for bit: with `weigh` if rows sum to 1, and without `weigh` on any
 graph.
 
+So with `weigh`, all nodes' losses count equally if the rows of A sum to 1 too. Without it, all steps have equal weight,
+as in the paper, and with non-IID data the model is biased toward fast nodes.
+
 A stalled node soon holds nearly all the weight, together with stale models, which would replace all other models when
 the node resumes. So the weight is kept, but the stale model is discounted. If node i or j has taken s > `max_slowdown`
 times as many steps as the other since j's last push:

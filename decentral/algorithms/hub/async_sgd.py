@@ -14,7 +14,8 @@ make a greater eta stable. With C equally fast nodes every tau_k is C - 1, and o
 rules have the stability threshold eta L = 2 sin(pi / (2 (2 (C - 1) + 1))): they converge below it, and diverge above
 it.
 
-With non-IID data, any weighting by delay biases the model toward fast nodes.
+A node's loss counts by its share of the sum of all eta_k. These shares are equal only with the constant rule and
+`assign: random` or `shuffled`. Otherwise, as in the papers, non-IID data bias the model toward fast nodes.
 
 The server takes the step itself. With one worker node, this is SGD, bit for bit.
 

@@ -11,6 +11,9 @@ g g approximates the diagonal of the Hessian. In expectation it equals that diag
 distribution of its labels, such as a softmax under cross-entropy; for a squared loss it is only a guess. Weight decay
 is added to g first. The server keeps x' of each of the C outstanding work items.
 
+As in the paper, all gradients have equal weight. So with `assign: ready` and non-IID data, the model is biased toward
+fast nodes.
+
 Reference: Zheng et al. 2017 (arXiv:1609.08326); the default of a constant lambda, 0.04, is MXNet's.
 """
 

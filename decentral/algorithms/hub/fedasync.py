@@ -10,8 +10,10 @@ x since x' was sent, eta the learning rate and g(.) the node's minibatch gradien
     polynomial    w(s) = (1 + s)^-p
     hinge         w(s) = 1 if s <= b, else 1 / (1 + c (s - b))
 
-`- eta (...)` represents the step of the local optimizer, along the gradient of f(y) + rho/2 |y - x'|^2. With non-IID
-data, w biases the model toward fast nodes.
+`- eta (...)` represents the step of the local optimizer, along the gradient of f(y) + rho/2 |y - x'|^2.
+
+As in the paper, a node's loss counts by the sum of its results' a_s. With `assign: ready`, fast nodes return more
+results, and w weights theirs higher. With non-IID data, both bias the model toward fast nodes.
 
 Reference: Xie, Koyejo and Gupta 2019 (arXiv:1903.03934), Algorithm 1.
 """

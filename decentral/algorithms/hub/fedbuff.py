@@ -8,8 +8,10 @@ updates of x since that model was sent:
 A node receives the current x at once, even if an update is about to happen. All results that have arrived when the
 server reads its messages count, so there may be more than K; K is then their number. With K equal to the number of
 workers, equally fast nodes and gamma = 1 this is `fedavg`. With `max_delay` the server postpones its update for as long
-as the update would make an outstanding work item exceed that delay. With non-IID data, w biases the model toward fast
-nodes.
+as the update would make an outstanding work item exceed that delay.
+
+As in the paper, a node's loss counts by the sum of its results' w. With `assign: ready`, fast nodes return more
+results, and w weights theirs higher. With non-IID data, both bias the model toward fast nodes.
 
 Reference: Nguyen et al. 2022 (arXiv:2106.06639), Algorithm 1; facebookresearch/FLSim for w, which FLSim divides by the
 w of the mean delay.

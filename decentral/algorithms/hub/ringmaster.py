@@ -8,7 +8,8 @@ of the order of sigma^2 / eps, the variance of gradients over the target squared
 methods that know every node's speed are not faster by an order of magnitude. In the paper's second version a
 computation stops when its delay reaches R; here it runs to completion, and its gradient is dropped.
 
-With non-IID data, dropping biases the model toward fast nodes.
+As in the paper, a node's loss counts by its share of the gradients that are applied. So with non-IID data, the model is
+biased toward fast nodes, and a node whose delay is always R or more does not count at all.
 
 Reference: Maranjyan, Tyurin and Richtarik 2025 (arXiv:2501.16168).
 """

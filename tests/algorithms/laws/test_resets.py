@@ -45,6 +45,12 @@ ARGUMENTS = {
     **{name: {"algorithm": {"name": name.split(",")[0], **options}} for name, options in FURTHER.items()},
     "gt-hsgd": build_wrap_arguments("gt-hsgd"),
 }
+PLAIN_MEANS = ("streaming", "streaming, auto", "streaming, 2 bits", "streaming-diloco")
+"""Cases that get `max_slowdown: 1`. Otherwise one rank's write would count by the timing of its steps."""
+for case in PLAIN_MEANS:
+    given = ARGUMENTS[case]["algorithm"]
+    section = {"name": given} if isinstance(given, str) else given
+    ARGUMENTS[case] = ARGUMENTS[case] | {"algorithm": section | {"max_slowdown": 1}}
 AT_MOST_ONCE = {
     **dict.fromkeys(
         ("delayed-dsgd", "relay-sgd", "swift", "async-gradient-push"),

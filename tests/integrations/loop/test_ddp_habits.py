@@ -38,7 +38,7 @@ if Path("checkpoint.pt").exists():
     weights, state, first = torch.load("checkpoint.pt")
     model.load_state_dict(weights)
     optimizer.load_state_dict(state)
-algorithm = {"name": "streaming", "schedule": "auto"}
+algorithm = {"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}
 model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
 for step in range(first, last):
     optimizer.param_groups[0]["lr"] = 0.05 * (1 - step / 200)

@@ -24,7 +24,7 @@ def wrap_still_model(session: Session, name: str) -> tuple[nn.Module, Any]:
     """Return a model of 128 zeros, whose steps change nothing, and its optimizer."""
     model = nn.Linear(128, 1, bias=False)
     nn.init.zeros_(model.weight)
-    algorithm = {"name": name, "fragment": 16, "budget": 1}
+    algorithm = {"name": name, "fragment": 16, "budget": 1, "outer_momentum": 0.9}
     return session.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), algorithm=algorithm, topology="complete")
 
 

@@ -35,7 +35,7 @@ rank, saved = decentral.rank(), Path(f"saved-{decentral.rank()}")
 torch.manual_seed(rank)
 model = torch.nn.Linear(300, 12, bias=False)
 inner = torch.optim.SGD(model.parameters(), lr=0.0)
-algorithm = {"name": "streaming", "groups": [[0, 1, 2], {"nodes": [0, 2], "bits": 16}], "outer_momentum": 0}
+algorithm = {"name": "streaming", "groups": [[0, 1, 2], {"nodes": [0, 2], "bits": 16}], "max_slowdown": 1}
 model, optimizer = decentral.wrap(model, inner, algorithm=algorithm, topology="complete", synchronize=False)
 if is_resumed := saved.exists():
     weights, state = torch.load(saved)

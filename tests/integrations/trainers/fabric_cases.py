@@ -59,7 +59,10 @@ def trains_as_ddp_does_with_that_algorithm() -> None:
 
 
 def saves_the_merged_model_and_resumes_exactly() -> None:
-    for algorithm in ({"name": "diloco", "every": 2}, {"name": "streaming", "schedule": {"pass_steps": 2}}):
+    for algorithm in (
+        {"name": "diloco", "every": 2},
+        {"name": "streaming", "outer_momentum": "auto", "schedule": {"pass_steps": 2}},
+    ):
         straight, resumed = Loop({"algorithm": algorithm}), Loop({"algorithm": algorithm}, is_joint=False)
         straight.train_epoch()
         assert not is_same_on_ranks(flatten(straight.model))

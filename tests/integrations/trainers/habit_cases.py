@@ -25,7 +25,7 @@ from tests.integrations.trainers.tiny_models import OPTIONS
 SAMPLES = [{"number": number} for number in range(48)]
 EPOCH_STEPS = 12
 STREAMS = {"algorithm": "streaming", "topology": "auto"}
-SCHEDULE = {"algorithm": {"name": "streaming", "schedule": "auto"}, "topology": "auto"}
+SCHEDULE = {"algorithm": {"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}, "topology": "auto"}
 
 
 class Model(nn.Linear):

@@ -23,7 +23,7 @@ from tests.integrations.trainers.ranks import check_shares, is_older, is_same_on
 from tests.integrations.trainers.tiny_models import LLAMA, SAMPLES, TOKENS, build_trainer
 from tests.runtime.multirank import job
 
-SCHEDULED = {"algorithm": {"name": "streaming", "schedule": {"delay": 2}}}
+SCHEDULED = {"algorithm": {"name": "streaming", "outer_momentum": "auto", "schedule": {"delay": 2}}}
 FREE = {"algorithm": "streaming", "topology": "auto"}
 FSDP = {"fsdp": True, "fsdp_config": {}}
 INSIDES = ({}, FSDP) if trainer_takes_fsdp2() else ({},)

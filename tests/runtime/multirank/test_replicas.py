@@ -43,7 +43,7 @@ from tests.runtime.multirank.job import (
 
 pytestmark = pytest.mark.processes
 STEPS = 4
-STREAMING = {"name": "streaming", "fragment": 8}
+STREAMING = {"name": "streaming", "outer_momentum": "auto", "fragment": 8}
 SCHEDULED = STREAMING | {"schedule": {"delay": 2, "fragments_per_step": 1}}
 COMBINING_FIRST = {"name": "dsgd", "order": "combine-then-adapt"}
 _RUN_NUMBERS = count(1 << 20)
@@ -133,7 +133,9 @@ def compare_with_nodes_of_one_rank(build: Build, *algorithms: Any) -> None:
 
 def loosens_the_clipping_of_the_nodes_gradient() -> None:
     model = nn.Linear(2, 1, bias=False)
-    model, optimizer = decentral.wrap(model, build_sgd(model), algorithm={"name": "streaming", "schedule": "auto"})
+    model, optimizer = decentral.wrap(
+        model, build_sgd(model), algorithm={"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}
+    )
     for expected in (1.0, 1.1):
         optimizer.zero_grad()
         model(torch.tensor([1.1, 5.0 * (-1) ** dist.get_rank()])).backward()
@@ -203,7 +205,7 @@ def streams_its_share_and_gathers_what_changed() -> None:
     mean = flatten(build_model()) + 0.5
     model = build_model()
     nn.utils.vector_to_parameters(flatten(model) + decentral.rank(), model.parameters())
-    algorithm = STREAMING | {"keep_optimizer": True, "window": 1}
+    algorithm = STREAMING | {"outer_momentum": 0, "max_slowdown": 1, "window": 1}
     model, optimizer = decentral.wrap(model, build_sgd(model), algorithm=algorithm, synchronize=False)
     (wrapped,) = api.list_wrapped(model)
     with patch.object(share, "_join_spans", side_effect=share._join_spans) as join:
@@ -228,7 +230,9 @@ def gathers_one_fragment_a_step_on_a_schedule() -> None:
 def chooses_one_pace_for_all_ranks() -> None:
     """Only the last rank of the job waits for its link, a second each time."""
     model = build_model()
-    model, optimizer = decentral.wrap(model, build_adam(model), algorithm={"name": "streaming", "schedule": "auto"})
+    model, optimizer = decentral.wrap(
+        model, build_adam(model), algorithm={"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}
+    )
     (wrapped,) = api.list_wrapped(model)
     slow_down_links(wrapped.replica.node, wait_s=float(dist.get_rank() == NODES * RANKS - 1))
     for step in range(WARMUP_STEPS + 8):

@@ -17,7 +17,7 @@ from tests.runtime.multirank.surviving_script import SCRIPT, read_steps
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 long = pytest.mark.long
-SCHEDULED = {"name": "streaming", "schedule": {}}
+SCHEDULED = {"name": "streaming", "outer_momentum": "auto", "schedule": {}}
 TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 4
 
 

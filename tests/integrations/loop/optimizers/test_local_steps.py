@@ -78,7 +78,11 @@ def test_they_have_the_bits_of_a_rank_that_trains_alone(name: str) -> None:
 
 
 def test_streaming_leaves_them_their_momentum_and_learning_rate() -> None:
-    check_own_training(0.9, algorithm={"name": "streaming", "schedule": {"pass_steps": 2}}, topology="complete")
+    check_own_training(
+        0.9,
+        algorithm={"name": "streaming", "outer_momentum": "auto", "schedule": {"pass_steps": 2}},
+        topology="complete",
+    )
 
 
 def test_a_node_that_takes_a_neighbors_optimizer_keeps_its_own_state_for_them() -> None:

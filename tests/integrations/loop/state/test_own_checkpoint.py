@@ -73,7 +73,10 @@ def test_the_newest_of_the_scripts_checkpoints_wins(algorithm: str, survive: boo
 
 
 def test_a_schedule_is_chosen_in_a_resumed_job() -> None:
-    check_resumes({"algorithm": {"name": "streaming", "schedule": "auto"}, "topology": "auto"}, [SAVED_STEP] * 3)
+    check_resumes(
+        {"algorithm": {"name": "streaming", "outer_momentum": "auto", "schedule": "auto"}, "topology": "auto"},
+        [SAVED_STEP] * 3,
+    )
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, partial(torch.optim.SGD, momentum=0.9)])
@@ -123,7 +126,8 @@ def test_a_schedule_does_not_warm_up_again_after_a_resume(is_loaded_first: bool)
 
         if is_loaded_first:
             load()
-        _, optimizer = session.wrap(model, inner, algorithm={"name": "streaming", "schedule": {"pass_steps": 1}})
+        algorithm = {"name": "streaming", "outer_momentum": "auto", "schedule": {"pass_steps": 1}}
+        _, optimizer = session.wrap(model, inner, algorithm=algorithm)
         if not is_loaded_first:
             load()
             session.find_wrapped(model).hooks.accept_partial_load()
