@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config import KeyPath
+from decentral.config.networks import expand_network
 from decentral.config.refusals import RefusedMethodsError
 from decentral.config.text_encoding import LEGACY, find_encoding
 from decentral.config.values import MAX_DEPTH, Position, RefusedError, format_value, one_line
@@ -205,6 +206,8 @@ def _parse_index(entries: list[Any], key: str, path: KeyPath) -> int:
 def _expand_shorthand(node: Any, key: str, path: KeyPath) -> dict[str, Any]:
     if isinstance(node, dict):
         return node
+    if isinstance(node, str) and path in (("clock",), ("transport", "emulate")):
+        return dict(expand_network(node))
     if isinstance(node, str | None) and not key.isdecimal():
         return {} if node is None else {"name": node}
     found = "not set" if node is None else format_value(node)

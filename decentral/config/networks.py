@@ -339,12 +339,13 @@ def _describe_gaps(gaps: Sequence[tuple[int, int]], key: str, default_key: str) 
     return f"found no {quantity} {place}; {remedy}"
 
 
-def _expand(raw: Any) -> Any:
+def expand_network(raw: Any) -> Any:
+    """Return the section that a plain text or a list stands for; other values unchanged."""
     if raw == GRAPH or (isinstance(raw, str) and raw.lower().endswith(GRAPH_SUFFIXES)):
         return {"network": raw}
     return {"preset" if raw in [*PRESETS] else "rates": raw} if isinstance(raw, str | list) else raw
 
 
-NetworkShorthand = BeforeValidator(_expand)
+NetworkShorthand = BeforeValidator(expand_network)
 """Validator that reads a plain text or a list as a section that describes a network."""
 NetworkOrName = Annotated[Network | None, NetworkShorthand]

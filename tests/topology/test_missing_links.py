@@ -8,7 +8,7 @@ import networkx as nx
 import pytest
 
 from decentral.config import Experiment
-from decentral.config.loading import validate_sections
+from decentral.config.loading import load_experiment, validate_sections
 from decentral.config.networks import LinkTable
 from decentral.topology.gallery import read_request
 from decentral.topology.network_graph import read_links
@@ -34,6 +34,14 @@ def test_a_link_without_a_bandwidth_is_refused(tmp_path: Path, text: str) -> Non
     assert read(tmp_path, text, links=[{"between": [2, 0], "rate_bit_s": "2mbit"}]).rates[0] == [inf, 5e6, 2e6]
     assert read(tmp_path, text, network="path").rates[0] == [inf, 5e6, 0]
     assert "between the nodes 0 and 2" in fault(read, tmp_path, text, network="ring")
+
+
+def test_the_key_can_be_added_to_a_plain_file_name_on_the_command_line(tmp_path: Path) -> None:
+    (tmp_path / "links.csv").write_text(PAIRS)
+    file = tmp_path / "run.yaml"
+    file.write_text("nodes: 3\nrounds: 1\ndata: digits\nmodel: linear\nalgorithm: allreduce\nclock: links.csv")
+    clock = load_experiment(file, ["clock.rate_bit_s=1mbit"]).experiment.clock
+    assert read_links(clock, 3, tmp_path).rates[0] == [inf, 5e6, 1e6]
 
 
 def test_a_host_without_a_bandwidth_is_refused(tmp_path: Path) -> None:
