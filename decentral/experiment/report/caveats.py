@@ -16,17 +16,20 @@ from decentral.experiment.results.speedups import find_best_baseline, find_ddp, 
 def list_caveats(comparison: Comparison, method: MethodResult, rivals: Sequence[MethodResult]) -> list[Caveat]:
     """List the caveats of a verdict that compares `method` with the methods `rivals`."""
     caveats = [Caveat(UNTUNED, text) for text in _describe_untuned(comparison)]
-    caveats += [Caveat(MOMENTUM, text) for rival in rivals if (text := describe_lone_momentum(method, rival))]
+    for rival in rivals:
+        differences = "" if has_hardly_begun(rival, comparison) else describe_differences(method, rival)
+        if lone_momentum := describe_lone_momentum(method, rival):
+            caveats.append(Caveat(MOMENTUM, differences or lone_momentum))
+        elif differences:
+            caveats.append(Caveat("unequal settings", differences))
     if comparison.script:
         return caveats + [Caveat("conditions of the runs", to_printable(note)) for note in comparison.script.notes]
-    differences = [describe_differences(method, rival) for rival in rivals if not has_hardly_begun(rival, comparison)]
     lost = [_describe_lost_seeds(each, comparison) for each in (method, *rivals)]
     lacks_ddp = any(rival.baseline for rival in rivals) and find_ddp(comparison.methods) is None
     return [
         *caveats,
         *(Caveat("one node", text) for text in _describe_one_node(method, comparison)),
         *(Caveat("failed seeds", text) for text in lost if text),
-        *(Caveat("unequal settings", text) for text in differences if text),
         *([Caveat("no DDP", "DDP was not run.")] if lacks_ddp else []),
     ]
 

@@ -24,7 +24,7 @@ def count_false_winners(rows: int, baselines: int, seeds: int, noise: str, **cha
     return sum(map(names_winner, trials)) / TRIALS
 
 
-@pytest.mark.long_except("2-1-6-misses", "6-1-6-heavy tails")
+@pytest.mark.long_except("2-1-6-misses", "3-1-6-heavy tails")
 @pytest.mark.parametrize(
     ("rows", "baselines", "seeds", "noise"),
     [

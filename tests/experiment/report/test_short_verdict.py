@@ -57,7 +57,7 @@ def test_the_worst_cases_take_four_lines(changes: dict[str, Any], tmp_path: Path
     verdict = build_verdict(write_worst_case(tmp_path, nodes=2, rounds=200, **changes))
     lines = assert_fits(verdict)
     assert lines[-1] == "Nothing was tuned here. Only one side has momentum. The report has more caveats."
-    assert {"failed seeds", "unequal settings"} <= {caveat.topic for caveat in verdict.caveats}
+    assert {"failed seeds", "momentum"} <= {caveat.topic for caveat in verdict.caveats}
 
 
 def test_an_ordinary_verdict_has_a_sentence_on_each_line(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_caveats_are_in_the_report_and_in_json(run_command: Command, tmp_path: P
     comparison = write_worst_case(folder, seeds=[0, 1, 2], nodes=2, topologies={})
     caveats = run_command("report", "run", "--json").json["caveats"]
     page = html.unescape((folder / "report.html").read_text())
-    for words in ("Nothing was tuned", "has momentum", "1 of 3 seeds diverged", "differ in"):
+    for words in ("Nothing was tuned", "1 of 3 seeds diverged", "differ in"):
         assert any(words in caveat and caveat in page for caveat in caveats)
     *_, verdict = run_command("report", "run").out.split("\n\n")
     assert verdict.splitlines()[:-1] == build_verdict(comparison).format_lines()
