@@ -153,7 +153,8 @@ def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
     """Stop the decentralized training of a model, and return it as an ordinary module.
 
     This is a collective call: all ranks must make it. Afterwards you can change the model, for example by unfreezing
-    layers, and wrap it again with the same optimizer or a new one.
+    layers, and wrap it again with the same optimizer or a new one. The call frees the links, threads and memory that
+    `wrap` took.
 
     Args:
         model: a model that `wrap` returned.

@@ -30,7 +30,7 @@ from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT
 from decentral.runtime.launch.launchers.torchrun import write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.link_errors import BrokenCollectiveError, BrokenLinkError, describe_connection_error
+from decentral.runtime.transport.link_errors import BrokenCollectiveError, describe_connection_error, find_broken_link
 
 LINGER_S = 5.0
 """Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""
@@ -58,7 +58,7 @@ class CrashReport:
             self._world.ranks.before_failure()
         if isinstance(error, RuntimeError) and (how := describe_connection_error(error)) is not None:
             # torch's collectives, such as those of DDP, do not know why another rank has gone.
-            error = self._explain_lost_collective(how, is_ours=BrokenLinkError.__name__ in str(error)) or error
+            error = self._explain_lost_collective(how, is_ours=find_broken_link(error) is not None) or error
         if self._is_supervised:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
         if isinstance(error, DecentralError) and not is_interactive():

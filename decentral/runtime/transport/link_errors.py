@@ -61,8 +61,13 @@ def describe_error(error: Exception) -> str:
 
 def describe_connection_error(error: Exception) -> str | None:
     """Describe in a few words how a connection failed; return None for other errors."""
-    # torch turns an error in a hook of DDP into a RuntimeError, which has the class and the message in its text.
-    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):
-        return wrapped[1]
+    if (of_hook := find_broken_link(error)) is not None:
+        return of_hook
     failure = find_connection_failure(error)
     return None if failure is None else _FAILURE_WORDS[failure]
+
+
+def find_broken_link(error: Exception) -> str | None:
+    """Return the message of a BrokenLinkError in a hook of DDP, which torch has turned into this error; else None."""
+    wrapped = re.search(f"{BrokenLinkError.__name__}: (.+)", str(error))
+    return None if wrapped is None else wrapped[1]

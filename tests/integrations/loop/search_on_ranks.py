@@ -23,6 +23,8 @@ from tests.integrations.loop.registry_script import REFUSALS, choose_settings
 
 WIDTH = 96
 PATIENCE_S = 30
+MOST_WRAPS = 3
+"""A model survives a search for garbage if a thread happens to be reading its progress."""
 
 
 def count_resources() -> dict[str, int]:
@@ -74,19 +76,25 @@ def search_with_unwrap(methods: list[str]) -> None:
         check_freed(at_first, method, but=model)
         reference = ref(model)
         del model, optimizer
-        assert reference() is None, method
         check_freed(at_first, method)
+        assert reference() is None, method
 
 
 def search_without_unwrap(methods: list[str]) -> None:
     """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use."""
     kept, optimizer = train("streaming")
     decentral.unwrap(train("dsgd")[0])
+    torch.distributed.barrier()
     at_first = count_resources()
     gc.freeze()  # hides the tensors of the kept model
     for method in methods:
         references = [ref(train(method, in_plain_loop)[0]) for in_plain_loop in (False, method == "streaming")]
-        decentral.unwrap(train("dsgd")[0])
+        for _ in range(MOST_WRAPS):
+            decentral.unwrap(train("dsgd")[0])
+            alive_count = torch.tensor(sum(reference() is not None for reference in references))
+            torch.distributed.all_reduce(alive_count)
+            if not alive_count:
+                break
         assert [reference() for reference in references] == [None, None], method
         check_freed(at_first, method)
     with torch.no_grad():

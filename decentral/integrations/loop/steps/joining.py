@@ -45,6 +45,8 @@ def join(models: Sequence[WrappedModel]) -> None:
             "decentral.finish_steps needs every rank, so it cannot be combined with `survive`; let all ranks finish "
             "together with `for step in optimizer.steps(n)`"
         )
+    if models[0].world.speaks_for_job:
+        models[0].world.open_ending().report_survivable(False)  # so that no supervisor advises `survive`
     for model in models:
         model.watcher.abandon_round()
     joined_rounds = _serve_until_all_join(models)
