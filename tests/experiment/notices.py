@@ -11,7 +11,6 @@ def ignore(*beginnings: str) -> pytest.MarkDecorator:
 
 
 ALL_SAMPLES = "batch_size does not affect the result of"
-BATCH_NORM = r"model \S+ has BatchNorm"
 BIASED = ".*the model will be biased toward the data of fast nodes"
 COLUMNS = (
     r"\S+ .*(rows for training|the targets,|standardized|categories, an input for each|treated as pixels|not used)"

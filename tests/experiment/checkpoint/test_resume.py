@@ -34,7 +34,7 @@ from tests.experiment.checkpoint.runs import (
     models,
     silent,
 )
-from tests.experiment.notices import BATCH_NORM, LATE_SCHEDULE, OF_SOME_METHODS, TARGETS, ignore
+from tests.experiment.notices import LATE_SCHEDULE, OF_SOME_METHODS, TARGETS, ignore
 
 FEW = ["tracking", "adapt-while-communicate", "allreduce", "own algorithm", "ef21-sgdm", "adamw", "batch norm"]
 """Not dropout: ranks that are threads draw from one generator. It is held to the same on real processes."""
@@ -86,7 +86,7 @@ def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None
     ],
 )
 @pytest.mark.long_except(every=18)
-@ignore(*OF_SOME_METHODS, BATCH_NORM, LATE_SCHEDULE)
+@ignore(*OF_SOME_METHODS, LATE_SCHEDULE)
 def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """Stopped after 10 rounds, whose evaluation at the end the longer run does not have."""
     place = Place(tmp_path, **variation, evaluate_every=14, diagnostics=[], checkpoint={})
@@ -125,7 +125,6 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.long_except("batch norm")
-@ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
     place = Place(tmp_path, **VARIATIONS[name], rounds=9, evaluate_every=9, diagnostics=[], checkpoint={"every": 9})
@@ -137,7 +136,6 @@ def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) 
     assert clocks == ["none", "none"]  # a third of its seconds is of a simulator
 
 
-@ignore(BATCH_NORM)
 @pytest.mark.long
 def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS["batch norm"])
