@@ -24,6 +24,7 @@ from decentral.runtime.launch.launchers.repeated_errors import print_once_per_ho
 P = ParamSpec("P")
 T = TypeVar("T")
 ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], object]
+_FORMS: dict[object, str] = {inspect.Parameter.KEYWORD_ONLY: "{}=...", inspect.Parameter.VAR_KEYWORD: "**{}"}
 
 
 def entry_point(advice: str = "") -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -54,7 +55,7 @@ def _check_call(function: Callable[..., object], positional: tuple[object, ...],
     except TypeError as error:
         name = function.__qualname__.removesuffix(".__init__")
         parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
-        usage = ", ".join(f"{each.name}=..." if each.kind is each.KEYWORD_ONLY else each.name for each in parameters)
+        usage = ", ".join(_FORMS.get(parameter.kind, "{}").format(parameter.name) for parameter in parameters)
         raise ConfigError(f"{name}(): {error}; required: {name}({usage}){advice and '; '}{advice}") from None
 
 

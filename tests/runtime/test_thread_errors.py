@@ -67,16 +67,20 @@ def test_any_error_of_a_thread_fails_its_link(use: Any, failing_call: str) -> No
 
 
 def test_an_error_of_the_timer_thread_fails_all_links() -> None:
+    has_failed = threading.Event()
+
     def work(driver: RankDriver, rank: int) -> None:
-        if rank == 0:
+        if rank == 1:
+            assert has_failed.wait(2 * PATIENCE_S)
+            return
+        try:
             with patch.object(driver._channel, "poll", side_effect=NO_FILES):
                 respond(driver)
-        else:
-            wait_until(lambda: drivers[0]._failed)
+        finally:
+            has_failed.set()
 
-    drivers: dict[int, RankDriver] = {}
     with pytest.raises(LostNeighborError, match="Too many open files"):
-        on_drivers(2, lambda driver, rank: work(drivers.setdefault(rank, driver), rank), "shared-memory")
+        on_drivers(2, work, "shared-memory")
 
 
 def test_an_error_in_the_count_of_messages_is_not_taken_for_the_end_of_the_run() -> None:
