@@ -6,6 +6,7 @@ In these releases an unset `outer_momentum` of `streaming` meant `auto`, and all
 The functions take a method's options, with its name in the registry or its class's name under the key `name`.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -36,3 +37,13 @@ def list_kept_options(options: Mapping[str, Any], stored: Mapping[str, Any]) -> 
     """Return the earlier defaults that a method takes over from the stored run that it resumes."""
     trained = {**stored, **list_implied_options(stored)}
     return {key: value for key, value in list_earlier_defaults(options).items() if trained.get(key) == value}
+
+
+def spell_as_earlier(text: str, options: Mapping[str, Any]) -> str:
+    """Return a text with the `repr` of a method as these releases wrote it, so that their digests stay valid."""
+    if options.get("name") not in (*_STREAMING, *_STREAMING_DILOCO):
+        return text
+    text = text.replace("outer_momentum=None", "outer_momentum=0.0")
+    text = text.replace("outer_momentum='auto'", "outer_momentum=None")
+    implied = 1 if options["schedule"] is None else MAX_SLOWDOWN
+    return re.sub(rf", max_slowdown={implied}\b", "", text)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 
+from decentral.config.earlier_defaults import spell_as_earlier
 from decentral.experiment.comparison.fingerprints import fingerprint_runs
 from decentral.experiment.results.inputs import DATA, Inputs, describe_doubt, has_user_changes, mark_unverified
 from decentral.experiment.results.method_result import SeedResult
@@ -100,4 +101,5 @@ class FinishedRuns:
         method = replace(prepared.method, label="", baseline=False)
         run_settings = (method, task.seed, len(task.data.train_targets))
         text = repr((self.where, experiment_settings, run_settings, fingerprint_link_matrices(experiment)))
+        text = spell_as_earlier(text, method.algorithm.model_dump())
         return sha256(text.encode()).hexdigest()[:16]

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import decentral
+from decentral.config.earlier_defaults import spell_as_earlier
+from decentral.config.options import method_section
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.speedup import simulate_speedup
 from decentral.experiment.jobs.sweep import SweepRequest, run_cell
@@ -76,3 +78,16 @@ def test_so_do_the_missing_cells_of_a_sweep(is_earlier: bool, tmp_path: Path) ->
     for index in 0, 1:
         run_cell(request, index)
     assert read_options(out) == 2 * (EARLIER if is_earlier else TODAY)
+
+
+def test_a_digest_describes_earlier_defaults_as_the_release_did() -> None:
+    """Otherwise a resumed comparison would repeat its finished runs, or take them for runs with today's defaults."""
+    released = (
+        "Streaming(name='streaming', groups='cliques', bits=None, fragment=None, outer_momentum=None, window=None, "
+        "budget=0.1, schedule=None, keep_optimizer=False)"
+    )
+    cases: list[dict[str, Any]] = [{"outer_momentum": "auto", "max_slowdown": 1}, {"outer_momentum": "auto"}]
+    sections = [method_section("streaming")(name="streaming", **case) for case in [*cases, {"max_slowdown": 1}, {}]]
+    texts = [spell_as_earlier(repr(section), section.model_dump()) for section in sections]
+    assert texts[0] == released
+    assert len(set(texts)) == len(sections)
