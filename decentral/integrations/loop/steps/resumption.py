@@ -91,7 +91,7 @@ class Resumption:
                 "loops, pass start=0 to the first"
             )
         # A loop that is just finished was taken for the script's only one. A further loop would disprove that.
-        is_unsure = is_inferred and call.start != 0 and first + steps == step and self._has_record
+        is_unsure = is_inferred and call.start != 0 and first + steps == step
         self.forget_load()
         self._has_loaded = self._has_skipped = is_unsure and not self._world.returns
         return first
@@ -115,25 +115,24 @@ class Resumption:
             return step
         if call.start == 0:
             return next_step
-        saved = LoopRecord(next_step, next_step + steps, None, is_running=True) if call.start else self.latest
-        if self._has_record or call.start:
-            if not call.start and (saved is None or saved.end - step == steps):  # a new loop, or the saved one's rest
-                return step
-            # A state from after the end of a loop may be that of an epoch, which a further one is to follow.
-            if saved is not None and saved.start == next_step and step < next_step + steps + saved.is_running:
-                return next_step
-            if not self._world.returns:
-                return None
-        # Releases that wrote no record knew only scripts that repeat all their loops. And an error of a restarted rank
-        # would stop the other nodes, which train rightly whatever this rank does.
-        self._warn_of_skip(steps, next_step, step)
-        return next_step
-
-    def _warn_of_skip(self, steps: int, first: int, step: int) -> None:
-        if step >= first + steps and (self._world.speaks_for_job or self._world.returns):
+        saved = self.latest
+        if call.start:
+            saved = LoopRecord(next_step, next_step + steps, None, is_running=True)
+        elif not self._has_record:  # only a loop that has steps left is safely taken for the script's first one
+            saved = LoopRecord(next_step, next_step + steps, None, is_running=False)
+        elif saved is None or saved.end - step == steps:  # a new loop, or the saved one's rest
+            return step
+        # A state from after the end of a loop may be that of an epoch, which a further one is to follow.
+        if saved is not None and saved.start == next_step and step < next_step + steps + saved.is_running:
+            return next_step
+        if not self._world.returns:
+            return None
+        # An error of a restarted rank would stop the other nodes, which train rightly whatever this rank does.
+        if step >= next_step + steps:
             warnings.warn(
                 f"optimizer.steps({steps}) is skipped, since the checkpoint has completed {step} steps; with one loop "
                 f"per epoch, write optimizer.steps({steps}, epoch=epoch)",
                 Notice,
                 stacklevel=find_stack_level(),
             )
+        return next_step

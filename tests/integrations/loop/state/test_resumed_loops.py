@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.config.registry import METHODS
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.laws.methods import build_wrap_arguments
@@ -159,16 +159,19 @@ def test_the_first_loop_after_plain_steps_takes_its_own_number_of_steps() -> Non
     assert script.train(3) == [7, 8, 9]
 
 
-def test_a_state_of_an_earlier_release_resumes_as_it_did() -> None:
+def test_a_state_of_an_earlier_release_never_skips_an_epoch_unasked() -> None:
+    """Such a state does not record its loop, so only a loop that has steps left needs no further argument."""
     first = start()
     first.train(4)
     saved = first.save()
     del saved[2]["loop"]
-    script = start(saved)
-    with pytest.warns(Notice, match="is skipped.*epoch=epoch") as caught:
-        script.train(4)
-    assert [warning.filename for warning in caught] == [__file__]
-    assert script.train(4) == start(saved).train(4, epoch=1) == [4, 5, 6, 7]
+    with pytest.raises(ConfigError, match="epoch=epoch"):
+        start(saved).train(4)
+    assert start(saved).train(4, epoch=1) == [4, 5, 6, 7]
+    assert start(saved).train(6) == [4, 5]
+    repeating = start(saved)
+    assert repeating.train(4, start=0) == []
+    assert repeating.train(4) == [4, 5, 6, 7]
 
 
 @pytest.mark.parametrize("name", ["dsgd", "streaming"])
