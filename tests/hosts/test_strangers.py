@@ -27,10 +27,10 @@ NO_SECRET = {"DECENTRAL_SECRET": ""}
 
 MOST_GROWTH_BYTES = 100e6
 OVERWRITE = """\
-import os, sys
+import datetime, os, sys
 from torch.distributed import TCPStore
 
-store = TCPStore(sys.argv[1], int(sys.argv[2]))
+store = TCPStore(sys.argv[1], int(sys.argv[2]), timeout=datetime.timedelta(seconds=5))
 keys = store.list_keys()
 for prefix in {key.partition("/")[0] for key in keys}:
     store.set(f"{prefix}/run/0/fault/first", "2 the stranger has ended the run")
@@ -38,6 +38,35 @@ for key in keys:
     store.set(key, "1")
 print(len(keys), "keys are overwritten", flush=True)
 os._exit(0)
+"""
+OWN_GROUPS = """\
+import os, sys, torch, torch.distributed as dist, decentral
+
+def use_own_group(*arguments, **options):
+    dist.init_process_group("gloo", *arguments, **options)
+    dist.all_reduce(total := torch.ones(1))
+    assert total == 2
+
+def use_decentral():
+    decentral.init()
+    model = torch.nn.Linear(2, 1)
+    model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="dsgd")
+    model(torch.ones(2)).backward()
+    optimizer.step()
+    return model
+
+if sys.argv[1] == "before":
+    use_own_group()
+model = use_decentral()
+if sys.argv[1] == "within":
+    use_own_group("tcp://{MASTER_ADDR}:{MASTER_PORT}".format(**os.environ), rank=decentral.rank(), world_size=2)
+decentral.shutdown()
+if dist.is_initialized():
+    dist.destroy_process_group()
+use_own_group()
+dist.destroy_process_group()
+use_decentral()
+dist.barrier()
 """
 
 
@@ -47,7 +76,7 @@ def read_peak_bytes(pid: int) -> int:
 
 @pytest.mark.parametrize("survive", [True, False])
 def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHosts, survive: bool) -> None:
-    """Without `survive`, the first host has torch's store, which takes anything."""
+    """Without `survive`, the first host has torch's store, which only the job's own user there can overwrite."""
     hosts, members = create_hosts(4), range(3)
     write_job(hosts, ring(3), 400, nodes=3, algorithm="paced:Streaming", transport={"survive": survive})
     hosts.write("overwrite.py", OVERWRITE)
@@ -59,7 +88,12 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     assert refused.wait(PATIENCE_S) == 2
     assert "node 1 was rejected: it has a different secret than the job" in refused.output
     if not survive:
-        hosts.start(3, [sys.executable, "overwrite.py", hosts.get_address(0), str(PORT)]).wait_for("are overwritten")
+        overwrite = [sys.executable, "overwrite.py", hosts.get_address(0), str(PORT)]
+        assert (outsider := hosts.start(3, overwrite)).wait(PATIENCE_S) == 1
+        assert "DistNetworkError" in outsider.output
+        hosts.start(0, overwrite).wait_for("are overwritten")
+        noise = [sys.executable, "-S", "stranger.py", hosts.get_address(0), str(PORT), "0", "300"]
+        assert hosts.start(3, noise).wait(PATIENCE_S) == 0
     peaks = {pid: read_peak_bytes(pid) for host in members for pid in hosts.list_processes(host)}
     for host in (0, 1):  # the first has the store, and the others are alike
         (port,) = [each.removeprefix("*:") for each in hosts.list_ports(host) if each.startswith("*:")]
@@ -72,6 +106,14 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     finish(hosts, commands)
     assert not any(words in command.output for command in commands for words in ("evicted", "the stranger"))
     assert None not in read_rows(hosts, 0)[-1]["node_accuracy"]
+
+
+@pytest.mark.parametrize("when", ["before", "within", "after"])
+def test_a_scripts_own_groups_meet_at_the_guarded_port(create_hosts: CreateHosts, when: str) -> None:
+    """torch's clients cannot prove the secret, and torch would make them meet at the store that rank 0 has there."""
+    hosts = create_hosts(2)
+    hosts.write("groups.py", OWN_GROUPS)
+    finish(hosts, hosts.start_ranks([sys.executable, "groups.py", when]))
 
 
 def test_torchrun_needs_a_secret_only_for_an_asynchronous_method(create_hosts: CreateHosts) -> None:

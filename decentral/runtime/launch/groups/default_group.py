@@ -13,6 +13,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl, urlsplit
 
 import torch.distributed as dist
 
@@ -21,9 +22,11 @@ from decentral.patches.distributed_calls import list_operations, name_running_ca
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
 from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.rendezvous.meeting import find_shared_port
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.link_errors import BrokenCollectiveError
+from decentral.runtime.transport.store.operations import add_prefix
 
 if TYPE_CHECKING:
     from decentral.runtime.survival.guarded_collectives import CollectiveGuard
@@ -71,6 +74,34 @@ def prepare_return() -> None:
     replace_function("init_process_group", dist.init_process_group, init)
 
 
+def _lend_store(job_store: Any, port: int) -> None:
+    """Make each later `init_process_group` that would meet at `port` use the job's store, also after the job's end."""
+    original = dist.init_process_group
+
+    def init(
+        backend: str | None = None,
+        init_method: str | None = None,
+        timeout: Any = None,
+        world_size: int = -1,
+        rank: int = -1,
+        store: Any = None,
+        *arguments: Any,
+        **options: Any,
+    ) -> None:
+        url = urlsplit(init_method or "env://")
+        wanted_port = os.environ.get("MASTER_PORT") if url.scheme == "env" else str(url.port)
+        if store is None and wanted_port == str(port):
+            given = {"rank": os.environ.get("RANK"), "world_size": os.environ.get("WORLD_SIZE")}
+            given |= parse_qsl(url.query)
+            rank = int(given["rank"] or -1) if rank == -1 else rank
+            world_size = int(given["world_size"] or -1) if world_size == -1 else world_size
+            store = add_prefix(job_store, f"script's group/{job_store.add(f'groups of/{rank}', 1)}")
+            init_method = None
+        original(backend, init_method, timeout, world_size, rank, store, *arguments, **options)
+
+    replace_function("init_process_group", original, init)
+
+
 def _init_unconnected(rank: int, size: int, store: Any = None) -> None:
     if not hasattr(dist.Backend, UNCONNECTED.upper()):
         dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
@@ -107,6 +138,9 @@ class DefaultGroup:
         world = world.job
         self._world = world
         self._implicit_group: Any = None  # the group that this object has created, until the script asks for a group
+        launched = detect_launcher() if world.size > 1 else None
+        if launched is not None and (port := find_shared_port(launched, world.transport)) is not None:
+            _lend_store(world.store, port)
         self._original_init: Callable[..., None] = dist.init_process_group
         self._guard: CollectiveGuard | None = None
         if world.transport.survive and world.size > 1:

@@ -84,8 +84,12 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
         return select_part(signed_store, signed_store.get(_PART).decode())
     if not is_prepared(store):
         raise explain_absence(who, "node 0")
-    fault = describe_mismatch(job_has_variable=store.get(_HAS_SECRET) == b"yes")
-    raise ConfigError(f"{who} was rejected: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
+    raise explain_rejection(who, describe_mismatch(job_has_variable=store.get(_HAS_SECRET) == b"yes"))
+
+
+def explain_rejection(who: str, mismatch: str) -> ConfigError:
+    """Return the error of `who`, whose secret is not the job's. `mismatch` is the result of `describe_mismatch`."""
+    return ConfigError(f"{who} was rejected: it has {mismatch}; set the same {SECRET_VARIABLE} for all ranks")
 
 
 def _sign(store: Store, one_machine: bool) -> Store:

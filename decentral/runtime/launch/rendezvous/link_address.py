@@ -13,7 +13,7 @@ from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.coordination.waits import poll
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.meeting import Meeting, describe_interfaces, get_named_interface
-from decentral.runtime.launch.rendezvous.stores import ANSWER_S
+from decentral.runtime.launch.rendezvous.relay import ANSWER_S
 from decentral.runtime.transport.media.gloo import loopback_interface
 from decentral.runtime.transport.media.interfaces import (
     Route,

@@ -15,7 +15,7 @@ from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
 from decentral.patches.error_texts import is_port_in_use
 from decentral.runtime.launch.launchers.detection import LaunchedRank
-from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
+from decentral.runtime.launch.rendezvous.admission import enter_store, explain_rejection, prepare_store
 from decentral.runtime.launch.rendezvous.attempts import enter_attempt
 from decentral.runtime.launch.rendezvous.job_secret import require_secret
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
@@ -25,6 +25,7 @@ from decentral.runtime.launch.rendezvous.stores import (
     host_store,
     locate_store,
     select_only_address,
+    start_keeper,
 )
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
 from decentral.runtime.transport.media.interfaces import (
@@ -37,6 +38,7 @@ from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.secret import read_secret
 from decentral.runtime.transport.store.timed_store import call_within
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from decentral.runtime.transport.tcp.listener import WrongSecretError
 
 _MAX_ADDRESSES = 16
 MAX_RANKS_WITHOUT_KEEPER = 16
@@ -87,6 +89,8 @@ def open_meeting(
         store, keeper = call_within(transport.connect_timeout_s + _GRACE_S, connect)
         job_store = _enter(store, launched, transport, is_public=uses_launcher_store())
         return Meeting(job_store, str(launched.master), keeper)
+    except WrongSecretError as error:
+        raise explain_rejection(f"node {launched.rank}", str(error)) from error
     except TimeoutError as error:
         raise MissingEnvironmentError(
             f"rank {launched.rank} reaches {launched.master}:{launched.port}, but a program other than rank 0 answers "
@@ -115,6 +119,16 @@ def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public
 def uses_launcher_store() -> bool:
     """Whether the launcher has a store at MASTER_PORT, as torchrun has."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
+
+
+def find_shared_port(launched: LaunchedRank, transport: Transport) -> int | None:
+    """Return MASTER_PORT if rank 0's own process hosts the store there, and its gate may ask ranks for the secret.
+
+    torch would reuse that store for a script's process group, whose clients cannot prove the secret.
+    """
+    if transport.survive or uses_launcher_store() or launched.size > MAX_RANKS_WITHOUT_KEEPER:
+        return None
+    return launched.port if launched.master is not None and read_secret() is not None else None
 
 
 def check_secret(launched: LaunchedRank, transport: Transport) -> None:
@@ -155,9 +169,9 @@ def _start_store(
     address: StoreAddress, timeout_s: float, port: int, use_keeper: bool
 ) -> tuple[TCPStore, StoreKeeper | None]:
     """Start the store in a keeper's process if asked and if the port is free, and otherwise in this process."""
-    keeper = StoreKeeper.start(address.listening, port) if use_keeper else None
+    keeper = start_keeper(address, port) if use_keeper else None
     if keeper:
-        return connect_to_store(address.listening or address.host, keeper.port, timeout_s), keeper
+        return connect_to_store(address.direct, keeper.port, timeout_s), keeper
     return host_store(address, timeout_s, port), None
 
 

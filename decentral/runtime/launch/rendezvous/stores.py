@@ -1,18 +1,17 @@
-"""Start torch's `TCPStore` so that it listens at only one address, and connect to it. By itself it listens at all."""
+"""Start torch's `TCPStore` behind a gate, and connect to it. By itself it answers anybody, at all addresses."""
 
-import errno
-import socket
 from collections.abc import Sequence
 from datetime import timedelta
 from ipaddress import ip_address
 from typing import NamedTuple
+from weakref import finalize
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
+from decentral.runtime.launch.rendezvous.gated_ports import find_relay, free_ports, open_port
+from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.transport.media.interfaces import find_route, list_outward_addresses
-
-ANSWER_S = 5.0
-"""Seconds within which a running store accepts a connection."""
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 
 class StoreAddress(NamedTuple):
@@ -20,6 +19,11 @@ class StoreAddress(NamedTuple):
 
     host: str  # the address to which processes of this host connect
     listening: str | None  # the address at which the store listens, if this host starts it; None for all addresses
+
+    @property
+    def direct(self) -> str:
+        """The address to which the store's own process connects. By way of a router it would be a stranger."""
+        return self.listening or LOOPBACK
 
 
 def locate_store(host: str, one_machine: bool) -> StoreAddress:
@@ -47,18 +51,12 @@ def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: in
         ranks: number of processes to wait for, including this one; None for no waiting.
     """
     descriptor = None
-    if address.listening is not None:
-        family = socket.AF_INET6 if ":" in address.listening else socket.AF_INET
-        try:
-            listener = socket.create_server((address.listening, port), family=family, backlog=socket.SOMAXCONN)
-            port = listener.getsockname()[1]
-            descriptor = listener.detach()
-        except OSError as error:
-            # A port in use is left to torch, which reuses a store of this process, and fails for another program.
-            if error.errno != errno.EADDRINUSE:
-                raise
-    return TCPStore(
-        address.listening or address.host,
+    # A port in use is left to torch, which reuses a store of this process, and fails for another program.
+    if (listener := open_port(address.listening, port)) is not None:
+        port = listener.getsockname()[1]
+        descriptor = listener.detach()
+    store = TCPStore(
+        address.direct,
         port,
         ranks,
         is_master=True,
@@ -67,8 +65,34 @@ def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: in
         multi_tenant=True,
         master_listen_fd=descriptor,
     )
+    finalize(store, free_ports)
+    return store
+
+
+def start_keeper(address: StoreAddress, port: int = 0) -> StoreKeeper | None:
+    """Start a store in a separate process, or return the keeper that this process already has at `port`.
+
+    Returns:
+        The keeper, or None if the port is taken, perhaps by the script's own store.
+    """
+    running = StoreKeeper.by_port.get(port)
+    if running is not None and running.end.alive:
+        return running
+    listener = open_port(address.listening, port)
+    return None if listener is None else StoreKeeper(listener, address.direct, free_ports)
 
 
 def connect_to_store(host: str, port: int, timeout_s: float, ranks: int | None = None) -> TCPStore:
-    """Connect to a store, and wait for it if it has not started."""
-    return TCPStore(host, port, ranks, is_master=False, timeout=timedelta(seconds=timeout_s))
+    """Connect to a store, and wait for it if it has not started. Raises the errors of `find_relay`."""
+    timeout = timedelta(seconds=timeout_s)
+    relay = find_relay(host, port, timeout_s)
+    if relay is None:
+        return TCPStore(host, port, ranks, is_master=False, timeout=timeout)
+    try:
+        store = TCPStore(LOOPBACK, relay.port, ranks, is_master=False, timeout=timeout)
+    except BaseException:
+        relay.close()
+        raise
+    closing = finalize(store, relay.close)  # and no sooner, since each clone of the store connects anew
+    closing.atexit = False  # the rank's exit handlers may still need the store
+    return store

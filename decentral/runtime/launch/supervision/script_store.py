@@ -1,8 +1,8 @@
 """Offers torch's own store to a supervised script, where `init_process_group` looks: at MASTER_ADDR and MASTER_PORT.
 
-That store accepts anything from anybody, so it listens only on the first host's loopback. The other supervisors listen
-on their own loopback, and forward the connections of their own user to the first host, over a sealed stream. Nothing
-connects unless the script uses that store, or runs without `survive`.
+That store runs on the first host's loopback, behind its gate. The other supervisors listen on their own loopback, and
+forward the connections of their own user to the first host, over a sealed stream. Nothing connects unless the script
+uses that store, or runs without `survive`.
 """
 
 import socket
@@ -11,15 +11,13 @@ from threading import Thread
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.launch.rendezvous.relay import Relay
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
-from decentral.runtime.launch.supervision.local_peers import is_from_own_user
-from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
-from decentral.runtime.vital_threads import make_vital
 
 _CONTACT_KEY = "script store"
 _CHUNK_BYTES = 1 << 16
@@ -40,17 +38,15 @@ class ScriptStore:
     def __init__(self, job_store: Store, calls: Port, timeout_s: float, is_first: bool) -> None:
         self._job_store = job_store
         self._calls = calls
-        self._listener: socket.socket | None = None
-        self._is_closed = False
+        self._relay: Relay | None = None
         if is_first:
             self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
             self.port: int = self._server.port
             line = calls.listen(self._take_call)
             job_store.set(_CONTACT_KEY, line.contact.to_text())
         else:
-            self._listener = close_in_forks(socket.create_server((LOOPBACK, 0)))
-            self.port = self._listener.getsockname()[1]
-            Thread(target=make_vital(self._accept), args=(self._listener,), name="script store", daemon=True).start()
+            self._relay = Relay(self._call_first_host)
+            self.port = self._relay.port
 
     def _take_call(self, call: Call) -> None:
         Thread(target=self._connect_to_store, args=call.ends, name="script store", daemon=True).start()
@@ -59,31 +55,16 @@ class ScriptStore:
         with closing(end), suppress(OSError), socket.create_connection((LOOPBACK, self.port)) as connection:
             _forward(connection, end)
 
-    def _accept(self, listener: socket.socket) -> None:
-        with listener:
-            while True:
-                try:
-                    connection = close_in_forks(listener.accept()[0])
-                except OSError:
-                    if self._is_closed:
-                        return
-                    raise
-                Thread(target=self._call_first_host, args=(connection,), name="script store", daemon=True).start()
-
     def _call_first_host(self, connection: socket.socket) -> None:
-        with connection, suppress(OSError, StoreError):  # the client finds its connection closed
-            if not is_from_own_user(connection):
-                return
+        with suppress(StoreError):  # the client finds its connection closed
             contact = Contact.from_text(self._job_store.get(_CONTACT_KEY))
             ends = self._calls.call(contact, [], are_bulk=[False])
             _forward(connection, ends[0])
 
     def close(self) -> None:
         """Stop listening."""
-        self._is_closed = True
-        if self._listener is not None:
-            with suppress(OSError):
-                self._listener.shutdown(socket.SHUT_RDWR)
+        if self._relay is not None:
+            self._relay.close()
 
 
 def _forward(connection: socket.socket, end: StreamEnd) -> None:

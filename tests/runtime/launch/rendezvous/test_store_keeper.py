@@ -10,7 +10,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, start_keeper
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from tests.support.ports import find_port
 
@@ -68,4 +68,4 @@ def test_ranks_of_mpirun_meet_there(tmp_path: Path) -> None:
 
 def test_a_port_that_is_taken_is_left_to_torch() -> None:
     with socket.create_server((LOOPBACK, 0)) as taken:
-        assert StoreKeeper.start(LOOPBACK, taken.getsockname()[1]) is None
+        assert start_keeper(StoreAddress(LOOPBACK, LOOPBACK), taken.getsockname()[1]) is None
