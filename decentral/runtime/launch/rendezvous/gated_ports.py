@@ -1,5 +1,6 @@
 """Opens the port of a store with a gate in front of it, and leads torch's clients through another host's gate."""
 
+import atexit
 import errno
 import hmac
 import logging
@@ -99,6 +100,13 @@ def free_ports() -> None:
         if _has_ended(sentinel) and (listener := _GATES.pop(sentinel, None)) is not None:
             with sentinel, listener, suppress(OSError):
                 listener.shutdown(socket.SHUT_RDWR)
+
+
+@atexit.register
+def _close_copies() -> None:
+    """Close this process's copies of the sockets, of which Python would warn. The gates go on with theirs."""
+    for connection in [*_GATES, *_GATES.values()]:
+        connection.close()
 
 
 def _has_ended(sentinel: socket.socket) -> bool:
