@@ -74,7 +74,8 @@ def run_main_method(
     prepared = _prepare_on_ranks(world, experiment, folder, log)
     experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
-    prepared = fit_to_budget(prepared, folder, origin.round if origin else 0, recording.writes, world.broadcast_text)
+    first_round = origin.round if origin and recording.writes else 0  # only the ledger's keeper needs it
+    prepared = fit_to_budget(prepared, folder, first_round, recording.writes, world.broadcast_text)
     if world.returns:
         # This process joins a running job, so its state comes from a neighbor and not from the checkpoint.
         origin = None

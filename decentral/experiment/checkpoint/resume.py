@@ -71,8 +71,9 @@ class ResumePoint:
 
     @property
     def round(self) -> int:
-        """The round of the checkpoint, once `select_checkpoint` has named it."""
-        assert self.checkpoint is not None
+        """The round of the named checkpoint, or else of the newest one on this host."""
+        if self.checkpoint is None:
+            return select_checkpoint(self).round
         return int(self.checkpoint.removeprefix("round-"))
 
     @property
