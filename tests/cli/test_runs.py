@@ -233,7 +233,6 @@ def test_running_statistics_are_evaluated_and_saved_as_trained(decentral: Comman
     )
     overrides = ("-s", "model=normed:build", "-s", "nodes=1", "-s", "rounds=100", "-s", "evaluate_every=100")
     result = decentral("simulate", str(small), *overrides, "--out", "run", "--json")
-    assert "running statistics are not averaged" in result.err
     saved = load_file(small.parent / "run" / "models" / "node-0.safetensors")
     assert saved["2.num_batches_tracked"] == 100
     assert saved["2.running_mean"].abs().max() > 0.01

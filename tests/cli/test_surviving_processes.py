@@ -32,7 +32,7 @@ GREETING = ((torch.zeros((), dtype=torch.int64),),)
 
 @dataclass(slots=True)
 class MortalState(State):
-    gone: set
+    gone: list
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,21 +41,21 @@ class Mortal(Algorithm):
     dies: dict
 
     def init(self, x, peer):
-        return MortalState(x=x, local=self.local.bind(x, peer.layout), gone=set())
+        return MortalState(x=x, local=self.local.bind(x, peer.layout), gone=[])
 
     async def step(self, state, peer):
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
         if not loss.is_meta and self.dies.get(str(peer.node)) == peer.round:  # a dry run kills nobody
             os.kill(os.getpid(), signal.SIGKILL)
-        due = {*peer.row().to} - state.gone
+        due = {*peer.row().to} - {*state.gone}
         for neighbor in sorted(due):
             await peer.send(neighbor, (torch.tensor(peer.round),), GREETING)
         while due:
             letter = await peer.receive(GREETING)
             due.discard(letter.sender)
             if letter.kind == SENDER_DIED:
-                state.gone.add(letter.sender)
+                state.gone.append(letter.sender)
         return loss
 '''
 FILE = """\

@@ -140,7 +140,7 @@ def test_other_kinds_of_samples_are_distilled(changes: dict[str, Any], place: Pl
 @ignore(TARGETS)
 def test_a_stream_and_a_method_of_the_users_own_are_refused(place: Place) -> None:
     with pytest.raises(ConfigError, match="the data is a stream"):
-        place.simulate("run", data="distilled:stream", partition="iid")
+        place.simulate("run", data="distilled:stream", partition="iid", test_may_have=["training-samples"])
     with pytest.raises(ConfigError, match="since it is a custom method"):
         place.simulate("run", algorithm="resumed_code:Remembering")
 

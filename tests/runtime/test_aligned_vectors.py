@@ -122,8 +122,7 @@ def test_a_run_resumes_on_the_other_device(
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)  # so that `auto` is the CPU by another name
     whole = models(place.simulate("run", device="cpu"))
     device.is_cpu = not saves_on_cpu
-    with pytest.warns(UserWarning, match="resuming from round 5"):
-        assert models(place.simulate("run", resume="round-5", device="auto")) == whole
+    assert models(place.simulate("run", resume="round-5", device="auto")) == whole
 
 
 @pytest.mark.long_except("choco, overlapped")

@@ -1,6 +1,5 @@
 """Every node starts from the same weights; shapes fit the samples; the user's own model is checked."""
 
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -27,9 +26,6 @@ from torch import nn
 
 def small(width: int = 3):
     return nn.Linear(2, width)
-
-def normed():
-    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.BatchNorm2d(2))
 
 def frozen():
     return nn.Linear(2, 3).requires_grad_(False)
@@ -182,13 +178,5 @@ def test_an_unknown_option_of_an_own_model_is_refused(own):
         own("small", widht=5)
 
 
-def test_batch_norm_is_warned_about_once(own):
-    with pytest.warns(
-        UserWarning, match="running statistics are not averaged in training, .* prefer GroupNorm"
-    ) as caught:
-        own("normed")
-    assert len(caught) == 1
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        made("cnn")
+def test_the_cnn_normalizes_by_groups():
     assert any(isinstance(module, nn.GroupNorm) for module in made("cnn").modules())

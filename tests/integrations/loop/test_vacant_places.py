@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import nn
 
-from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
@@ -21,8 +20,8 @@ def test_the_rate_of_adam_goes_by_the_nodes_that_train(monkeypatch: pytest.Monke
         nn.init.zeros_(model.weight)
         session = Session(replace(world, size=8, transport=transport))
         adam = torch.optim.Adam(model.parameters(), lr=1.0)
-        with pytest.warns(Notice, match="at 0.2 times its learning rate"):
-            wrapped, optimizer = session.wrap(model, adam, algorithm="streaming", topology="auto")
+        method = {"name": "streaming", "outer_momentum": "auto"}
+        wrapped, optimizer = session.wrap(model, adam, algorithm=method, topology="auto")
         wrapped(torch.ones(1)).sum().backward()
         optimizer.step()
         with pytest.warns(UserWarning, match="nodes exchanged nothing"):
