@@ -102,6 +102,20 @@ def test_extending_a_run_from_its_last_round_sets_nothing_aside(decentral: Comma
     assert not run.with_name("run.attempt-1").exists()
 
 
+@pytest.mark.usefixtures("blank_curves")
+def test_a_resumed_comparison_keeps_the_runs_that_it_repeats(decentral: Command, tmp_path: Path) -> None:
+    (tmp_path / "e.yaml").write_text(TINY)
+    command = "speedup", "e.yaml", "--simulated", "-s", "baselines=[]", "--continue", "--out", "run"
+    kept = tmp_path / "run.attempt-1"
+    assert [decentral(*command).code for _ in range(2)] == [0, 0]
+    assert not kept.exists()
+    (folder,) = (tmp_path / "run").glob("00-*/seed-0")
+    files = {file.relative_to(tmp_path / "run"): file.read_bytes() for file in folder.rglob("*.*")}
+    assert "the old ones go to run.attempt-1" in decentral(*command, "-s", "rounds=2").err
+    assert {name: (kept / name).read_bytes() for name in files} == files
+    assert decentral("export", str(folder), "--json").json["round"] == "2"
+
+
 def test_the_python_api_keeps_a_file_named_like_its_own(tmp_path: Path) -> None:
     (tmp_path / "experiment.json").write_text(MINE)
     settings = {"nodes": 2, "rounds": 1, "data": "digits", "model": "linear", "algorithm": "allreduce"}

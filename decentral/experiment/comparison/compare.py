@@ -226,6 +226,7 @@ def _compare_methods(
 
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
         fitted = fit_to_budget(budget.fit(prepared), recording.folder / name, 0, finished.writes, finished.broadcast)
+        finished.set_aside(name)
         runner = make_runner(recording.follow(fitted, name), recording.folder / name)
         metrics = MetricsWriter(recording.folder / name)
         result, diverged = run_and_record(recording, name, fitted, runner, metrics)

@@ -4,6 +4,7 @@ The runs of the compared methods and the trials that tune them all go through `F
 """
 
 import json
+import shutil
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -11,10 +12,12 @@ from hashlib import sha256
 from pathlib import Path
 
 from decentral.config.earlier_defaults import spell_as_earlier
+from decentral.config.notices import print_stderr
 from decentral.experiment.comparison.fingerprints import fingerprint_runs
 from decentral.experiment.results.inputs import DATA, Inputs, describe_doubt, has_user_changes, mark_unverified
 from decentral.experiment.results.method_result import SeedResult
-from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE
+from decentral.experiment.results.run_folder import create_attempt_folder, read_start, write_json
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
 
@@ -50,21 +53,19 @@ class FinishedRuns:
     writes: bool = True
     broadcast: Callable[[str, str], str] = lambda _key, text: text
     _code: dict[str, str] = field(default_factory=dict, init=False)
+    _attempt: Path | None = field(default=None, init=False)
 
     def find_or_run(self, name: str, prepared: PreparedRun, run: Callable[[], SeedResult]) -> SeedResult:
         """Return the result in the subfolder `name` if it has the same inputs; otherwise call `run` and store that.
 
         A result of another release, or without fingerprints, is kept but marked as `unverified`.
+        `run` calls `set_aside` before it writes, and after all that may refuse it.
 
         All processes call this together, and all get the result of the process that `writes`.
         """
         path = self.folder / name / RESULT_FILE
         digest = self._digest(prepared)
-        stored = ""
-        if self.writes:
-            stored = self._read_result(path, digest, prepared)
-            if not stored:
-                path.unlink(missing_ok=True)
+        stored = self._read_result(path, digest, prepared) if self.writes else ""
         stored = self.broadcast(f"finished/{name}", stored)
         if stored:
             return SeedResult.model_validate_json(stored)
@@ -74,6 +75,26 @@ class FinishedRuns:
             inputs = self.fingerprint([prepared])
             write_json(path, {"settings": digest, "inputs": inputs, "result": result.model_dump(mode="json")})
         return SeedResult.model_validate_json(self.broadcast(f"result/{name}", result.model_dump_json()))
+
+    def set_aside(self, name: str) -> None:
+        """Move a finished run in the subfolder `name` to the same place in `FOLDER.attempt-N`; all processes call this.
+
+        The privacy ledger stays, since privacy that is spent stays spent.
+        """
+        run = self.folder / name
+        if self.writes and not read_start(self.folder):  # the limit's runs follow a step time that is measured anew
+            (run / RESULT_FILE).unlink(missing_ok=True)
+        if self.writes and (run / RESULT_FILE).exists():
+            if self._attempt is None:
+                self._attempt = create_attempt_folder(self.folder)
+                print_stderr(f"runs of other settings, data or code are repeated; the old ones go to {self._attempt}")
+            kept = self._attempt / name
+            kept.mkdir(parents=True, exist_ok=True)
+            # The result goes first, so that an interrupted move leaves no run that counts as finished.
+            for path in sorted(run.iterdir(), key=lambda path: path.name != RESULT_FILE):
+                if path.name != LEDGER_FILE:
+                    shutil.move(path, kept)
+        self.broadcast(f"aside/{name}", "")  # so that no other process writes into the folder before
 
     def fingerprint(self, runs: Sequence[PreparedRun], known: Iterable[str] = ()) -> Inputs:
         """Return the fingerprints of some runs. Code keeps its first one: an edit changes no imported module."""

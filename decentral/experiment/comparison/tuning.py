@@ -193,6 +193,7 @@ class _Trials:
         """Perform the run of one trial at one seed, in the subfolder `name`."""
         folder = self.finished.folder / name
         seed = prepared.task.seed
+        self.finished.set_aside(name)
         folder.mkdir(parents=True, exist_ok=True)
         metrics = MetricsWriter(folder)
         title = f"tune {prepared.label} {folder.parent.name} seed={seed}"
