@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from decentral import config
+from decentral.config.text_spellings import DECIMAL_SIGNS
 from decentral.data.column_choice import ColumnChoice, find_column
 from decentral.data.data_files import digest_files, resolve_path
 from decentral.data.dataset import Data
@@ -73,7 +74,8 @@ def _read_training_rows(path: Path, section: config.TableFile, encoding: Encodin
     categories = [column for column in encoding.inputs if column.kind == "categories"]
     texts = [column.name for column in categories]
     expected = Expected(names, texts, encoding.dialect)
-    table = read_table_file(path, target, section.size, section.encoding, expected)[0]
+    decimal = DECIMAL_SIGNS.get(section.decimal)
+    table = read_table_file(path, target, section.size, section.encoding, expected, decimal=decimal)[0]
     inputs = [column.name for column in encoding.inputs]
     for name in (*inputs, target):
         if name not in table.columns:
@@ -82,6 +84,10 @@ def _read_training_rows(path: Path, section: config.TableFile, encoding: Encodin
         may_be_text = name in texts or (name == target and encoding.classes is not None)
         if is_text(values) and not may_be_text:
             raise ConfigError(f"{section.name}: column {name!r} has text; required: numbers, as in {section.test}")
+        if name in table.ambiguous:
+            row, cell = table.ambiguous[name]
+            found = f"column {name!r} has {cell} in {table.describe_row(row)}"
+            raise ConfigError(f"{section.name}: {found}; set `decimal: point` or `decimal: comma`")
         if section.missing is None and (missing := find_missing(values)).any():
             where = table.describe_row(int(missing.argmax()))
             raise ConfigError(f"{section.name}: column {name!r} has no value in {where}; set missing: drop or fill")

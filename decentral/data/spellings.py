@@ -37,7 +37,7 @@ def choose_spellings(texts: Iterable[str], place: str, section: Section) -> dict
     Raises:
         ConfigError: a text has several spellings, and the section does not say what that means.
     """
-    if section.spellings == "keep" or section.predates_checks:
+    if section.spellings == "keep" or (section.spellings is None and section.predates_checks):
         return {}
     groups = group_spellings(texts)
     # Both Unicode forms of an accented letter are the same letter.

@@ -127,3 +127,22 @@ def test_sites_send_no_diagnostics_unless_asked(decentral: Command, tmp_path: Pa
         assert decentral("simulate", "e.yaml", *settings, *more, "--out", run).code == 0
         row = json.loads((tmp_path / run / "metrics.jsonl").read_text().splitlines()[-1])
         assert [row[key] is not None for key in ("heterogeneity", "disagreement")] == [run == "asked"] * 2
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_a_refused_repetition_leaves_a_compared_run_in_place(decentral: Command, tmp_path: Path) -> None:
+    command = "speedup", "e.yaml", "--simulated", "--continue", "--out", "run"
+    assert decentral(*command).code == 0
+    (folder,) = (tmp_path / "run").glob("00-*/seed-0")
+    files = read_files(folder)
+    assert "too much for 3 more" in decentral(*command, "-s", "rounds=3").err
+    assert read_files(folder) == files
+    assert decentral(*command, "-s", "algorithm.epsilon=5").code == 0
+    assert len(read_files(folder)["privacy.jsonl"]) == 4
+
+
+def test_a_training_number_whose_separator_the_test_file_does_not_show(decentral: Command, tmp_path: Path) -> None:
+    (tmp_path / "public.csv").write_text("income;label\n" + "900;ill\n1500;well\n" * 10)
+    (tmp_path / "patients.csv").write_text("income;label\n" + "900;ill\n1,500;well\n" * 50)
+    assert "'income' has 1,500 in line 3; set `decimal: point`" in decentral("simulate", "e.yaml").err
+    assert decentral("simulate", "e.yaml", "-s", "data.decimal=point").code == 0

@@ -44,3 +44,11 @@ def test_a_key_of_epochs_is_answered_with_what_to_write() -> None:
 def test_data_without_a_known_length_is_refused() -> None:
     with pytest.raises(ConfigError, match="each node knows only the length of its own table"):
         decentral.load(EXPERIMENT, data="site{node}.csv")
+
+
+def test_samples_are_counted_with_their_spellings_merged(tmp_path: Path) -> None:
+    """The count took `low.` for another class than `low`, and refused the test file."""
+    for name, end in {"a.csv": "", "b.csv": "."}.items():
+        (tmp_path / name).write_text("x,label\n" + f"1,low{end}\n2,high{end}\n" * 32)
+    data = {"name": str(tmp_path / "a.csv"), "test": str(tmp_path / "b.csv"), "spellings": "merge"}
+    assert decentral.load(EXPERIMENT, data=data).experiment.rounds == 10 * 64 // (4 * 8)
