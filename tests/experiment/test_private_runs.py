@@ -102,6 +102,11 @@ def test_a_stored_run_that_would_be_refused_opens_and_resumes_without_a_budget(t
     assert read_privacy(build_place(tmp_path, noise=2).simulate("run", data="digits", resume="", rounds=5)).rounds == 5
 
 
+def test_an_attempt_opens_without_the_ledger(tmp_path: Path) -> None:
+    run = build_place(tmp_path, epsilon=3).simulate("run")
+    assert RunResult(move_run_aside(run)).model() is not None
+
+
 def test_repeated_rounds_are_charged_again(tmp_path: Path) -> None:
     place = build_place(tmp_path, noise=2)
     run = place.simulate("run")

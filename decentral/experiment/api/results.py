@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from decentral.config import Experiment, Metric
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.experiment.api.graph import Graph
 from decentral.experiment.checkpoint.store import METRICS_FILE
@@ -32,7 +33,6 @@ from decentral.experiment.report.scopes import AVERAGED_MODEL, CLOCKS, MEAN_OF_N
 from decentral.experiment.report.series import align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.results.recorded_experiment import restore_experiment
@@ -222,8 +222,10 @@ class RunResult:
         """The run's experiment, restored from its settings."""
         optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
         settings = self.settings | {"optimizer": optimizer}
-        if (self.folder / LEDGER_FILE).exists():  # nothing trains here, so a run that would be refused today opens too
-            settings["algorithm"] = {"name": settings["algorithm"]["name"], "noise": 1}
+        name = settings["algorithm"]["name"]
+        # Nothing trains here, so a run that would be refused today opens too.
+        if name in METHODS and class_of(name).is_private:
+            settings["algorithm"] = {"name": name, "noise": 1}
         return restore_experiment(settings)
 
     @cached_property
