@@ -6,8 +6,6 @@ The public names, and torch with them, are imported lazily on first use.
 from importlib import import_module
 from os import environ
 
-from decentral import moved_modules
-
 __version__ = "0.5.0"
 
 _MODULES = {
@@ -66,8 +64,6 @@ def __getattr__(name: str) -> object:
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
-
-moved_modules.install()
 
 # Here, since a script may call torch's `init_process_group` before `decentral.init`. See `detection.py`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:

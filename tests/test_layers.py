@@ -19,7 +19,6 @@ import pytest
 from decentral.config.registry import METHODS, class_of
 from decentral.experiment.benchmarks.startup import EXPERIMENT
 from decentral.interface import Algorithm
-from decentral.moved_modules import find_new_path
 from tests.support.loaded_modules import loaded_by
 from tests.support.ports import find_port
 
@@ -79,7 +78,7 @@ WORDS_OF_SURVIVAL = re.compile(r"membership|left.out|rejoin|come.back|lost.neigh
 NOT_FOR_DSGD = (
     *EXTRAS,
     *(f"decentral.algorithms.{name}" for name in ("asynchronous", "centralized", "compressed", "directed")),
-    *(f"decentral.algorithms.{name}" for name in ("mixers.streams", "tokens", "tracking")),
+    *(f"decentral.algorithms.{name}" for name in ("streaming", "tokens", "tracking")),
     *(f"decentral.runtime.{name}" for name in ("simulator", "emulation", "drivers.lockstep", "programs")),
     *(f"decentral.topology.files.{name}" for name in ("graph_files", "dot_files", "edge_lists", "text_matrices")),
     *(f"decentral.config.{name}" for name in ("link_tables", "strict_yaml", "text_files", "text_layout")),
@@ -294,11 +293,6 @@ def test_only_the_core_and_the_simulator_build_a_node() -> None:
     assert building == BUILD_NODES.keys()
 
 
-def test_no_module_uses_a_path_of_an_earlier_release() -> None:
-    imported = {(name, path) for name, module in MODULES.items() for path, _ in module.imports()}
-    assert not [(name, path) for name, path in imported if find_new_path(path)]
-
-
 def test_no_code_outside_the_algorithms_tests_the_class_of_a_method() -> None:
     """It asks for traits, which a user's own class can have too."""
     for name in METHODS:
@@ -445,7 +439,6 @@ INTROSPECTION = {
 PATCHES_ELSEWHERE = {
     "decentral.errors": "finds the user's line for a warning; the patches import this module",
     "decentral.config.user_errors": "reads the names in a traceback of the user's code, to suggest one",
-    "decentral.moved_modules": "changes the class of a module of ours",
     "decentral.runtime.health.own_trouble": "knows the texts of a full disk in any library",
     "decentral.runtime.planning.method_trial_runs": "reads Python's warning of a coroutine that nobody awaits",
 }
