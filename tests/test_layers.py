@@ -65,13 +65,13 @@ SURVIVAL = ("decentral.runtime.survival", "decentral.integrations.loop.survival"
 PLAIN_CORE = tuple(
     f"decentral.{name}" for name in ("runtime.node", "runtime.drivers.rank", "integrations.loop.steps.step_loop")
 )
-REPLICAS = ("decentral.integrations.loop.replica", "decentral.integrations.loop.ddp.ddp_replica")
+REPLICAS = ("decentral.runtime.replica.replica", "decentral.integrations.loop.ddp.ddp_replica")
 WATCHER = ("decentral.integrations.loop.watch", "decentral.integrations.loop.ddp.ddp_watcher")
 TORCHS_HOOKS = re.compile(r"register_\w*(?:forward|backward|grad|state_dict|step_pre|step_post)\w*hook|register_hook")
 BUILD_NODES = {
     **dict.fromkeys(REPLICAS, "the core"),
     "decentral.runtime.node_building": "chooses the class for the others",
-    "decentral.experiment.training.simulated_nodes": "the simulator",
+    "decentral.experiment.loops.simulated_nodes": "the simulator",
     "decentral.runtime.planning.method_trial_runs": "the short simulation that tries a user's method",
 }
 WORDS_OF_SURVIVAL = re.compile(r"membership|left.out|rejoin|come.back|lost.neighbors|Excluded|LostMeeting|\.survive")
@@ -274,7 +274,7 @@ def test_node_driver_and_step_loop_know_nothing_of_membership(name: str) -> None
     assert not [imported for imported, _ in MODULES[name].imports() if inside_any(imported, SURVIVAL)]
 
 
-@pytest.mark.parametrize("name", [*REPLICAS, "decentral.integrations.loop.model.flat_model", "decentral.runtime.node"])
+@pytest.mark.parametrize("name", [*REPLICAS, "decentral.runtime.replica.flat_model", "decentral.runtime.node"])
 def test_the_core_sets_no_hook_patches_nothing_and_knows_no_watcher(name: str) -> None:
     assert TORCHS_HOOKS.search(MODULES[f"{WATCHER[0]}.script_hooks"].path.read_text(encoding="utf-8"))
     assert not TORCHS_HOOKS.search(MODULES[name].path.read_text(encoding="utf-8"))
@@ -282,7 +282,7 @@ def test_the_core_sets_no_hook_patches_nothing_and_knows_no_watcher(name: str) -
 
 
 def test_experiments_know_no_watcher() -> None:
-    training = [name for name in MODULES if inside(name, "decentral.experiment.training")]
+    training = [name for name in MODULES if inside_any(name, [f"decentral.experiment.{f}" for f in ("loops", "tasks")])]
     assert imports_of(REPLICAS[0], training)
     assert not [line for part in WATCHER for line in imports_of(part, training)]
 

@@ -42,8 +42,8 @@ def step(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.step import bench_step
-    from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.jobs.ranks import Invocation
+    from decentral.experiment.launching.netlab import build_lab
+    from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     overrides = set_ or []
@@ -79,7 +79,7 @@ def memory(file: File, set_: Overrides = None, out: Out = None, json: AsJson = F
     """Measure a rank's peak memory: without communication, with DDP, with each method under `wrap`, and in `train`."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.memory import bench_memory
-    from decentral.experiment.jobs.ranks import Invocation
+    from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     loaded = load_experiment(file, set_ or [])

@@ -48,8 +48,8 @@ def cluster(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.cluster import ClusterLoop, bench_cluster, select_rows
-    from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.jobs.ranks import Invocation
+    from decentral.experiment.launching.netlab import build_lab
+    from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     numbers = {"--parameters": parameters, "--step-s": step_s, "--step-jitter": step_jitter}

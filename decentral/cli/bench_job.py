@@ -12,8 +12,8 @@ from decentral.errors import ConfigError
 if TYPE_CHECKING:
     from decentral.config import Experiment
     from decentral.config.loading import LoadedExperiment
-    from decentral.experiment.jobs.netlab import NetworkLab
-    from decentral.experiment.jobs.ranks import Invocation
+    from decentral.experiment.launching.netlab import NetworkLab
+    from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
 Document = dict[str, Any]
@@ -36,7 +36,7 @@ def run_benchmark(
         measure: called in each rank with the run folder, and a function that prints a line of progress on rank 0.
         print_text: called with the document and the run folder, unless `as_json` is set.
     """
-    from decentral.experiment.jobs.ranks import run_on_ranks
+    from decentral.experiment.launching.ranks import run_on_ranks
     from decentral.experiment.results.run_folder import write_json
 
     def work(world: "World", folder: Path) -> None:
@@ -59,7 +59,7 @@ def run_benchmark(
 def _check_plain_nodes(experiment: "Experiment", verb: str) -> None:
     """Raise ConfigError unless all methods train on all nodes, each of one rank, and without `survive`."""
     from decentral.config.resolved_methods import resolve_methods
-    from decentral.experiment.setup.node_ranks import refuse_several_ranks
+    from decentral.experiment.preparation.node_ranks import refuse_several_ranks
 
     if experiment.transport.survive:
         at = (*experiment.transport.path, "survive")

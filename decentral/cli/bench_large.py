@@ -43,8 +43,8 @@ def large(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.large import LargeLoop, bench_large, check_nodes
-    from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.jobs.ranks import Invocation
+    from decentral.experiment.launching.netlab import build_lab
+    from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)

@@ -48,12 +48,12 @@ def chaos(
     from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults
     from decentral.experiment.chaos.invariants import find_violations
     from decentral.experiment.chaos.outcome import OUTCOME_FILE, measure_outcome
-    from decentral.experiment.jobs import ranks, supervised
+    from decentral.experiment.launching import ranks, supervised
+    from decentral.experiment.preparation.consensus_steps import load_consensus_steps, write_consensus_steps
+    from decentral.experiment.preparation.node_ranks import refuse_several_ranks
+    from decentral.experiment.preparation.prepared_run import check_transport_support, prepare_main_method
     from decentral.experiment.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, write_json
-    from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
-    from decentral.experiment.setup.node_ranks import refuse_several_ranks
-    from decentral.experiment.setup.preparation import check_transport_support, prepare_main_method
     from decentral.runtime.planning.method_loading import can_return
 
     overrides = ["transport.survive=true", *(set_ or [])]

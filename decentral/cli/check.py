@@ -12,7 +12,7 @@ from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
     from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 
@@ -62,9 +62,9 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
     """Prepare the methods that `train` and `speedup` run, and check what these commands check on any machine."""
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.checkpoint.resume import is_checkpointed
-    from decentral.experiment.setup.graph_baselines import choose_baselines
-    from decentral.experiment.setup.preparation import check_transport_support, prepare_all
-    from decentral.experiment.setup.sites import load_present_sites
+    from decentral.experiment.preparation.graph_baselines import choose_baselines
+    from decentral.experiment.preparation.prepared_run import check_transport_support, prepare_all
+    from decentral.experiment.preparation.sites import load_present_sites
     from decentral.runtime.launch.groups.transport_choice import check_transport_device
     from decentral.runtime.transport.gpu.devices import CPU
 

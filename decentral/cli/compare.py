@@ -12,7 +12,7 @@ from decentral.config.notices import print_stderr
 from decentral.errors import INTERRUPTED, ConfigError
 
 if TYPE_CHECKING:
-    from decentral.experiment.scripts.document import ScriptComparison
+    from decentral.experiment.script_comparison.document import ScriptComparison
 
 DEFAULT_SECONDS = 10.0
 
@@ -86,9 +86,9 @@ def compare(
     By default it compares the script's own method, PyTorch's DDP and gossip.
     """
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
-    from decentral.experiment.scripts.comparing import Plan, ScriptComparer
-    from decentral.experiment.scripts.target import Target
-    from decentral.experiment.scripts.variants import check_environment, parse_rates, parse_variants
+    from decentral.experiment.script_comparison.comparing import Plan, ScriptComparer
+    from decentral.experiment.script_comparison.target import Target
+    from decentral.experiment.script_comparison.variants import check_environment, parse_rates, parse_variants
 
     given = [name for name, value in {"--pattern": pattern, "--lr": lr, "--trials": trials}.items() if value]
     if until is None and given:
@@ -128,7 +128,7 @@ def report_script_comparison(record: "ScriptComparison", folder: Path, json: boo
     from decentral.experiment.report.page import write_report
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.run_folder import write_json
-    from decentral.experiment.scripts.results import add_ratios, build_comparison
+    from decentral.experiment.script_comparison.results import add_ratios, build_comparison
 
     comparison = build_comparison(record)
     write_json(folder / COMPARISON_FILE, comparison.model_dump(mode="json"))

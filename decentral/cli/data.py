@@ -35,9 +35,9 @@ def show(
 ) -> None:
     """Show each node's number of samples per class, and how far the data is from IID."""
     from decentral.config.loading import load_experiment
+    from decentral.experiment.preparation.sites import load_present_sites
     from decentral.experiment.scoring.data_distribution import compute_data_distribution, compute_initial_heterogeneity
-    from decentral.experiment.setup.sites import load_present_sites
-    from decentral.experiment.training.task import build_task
+    from decentral.experiment.tasks.task import build_task
     from decentral.topology import gallery
 
     check_output(picture, PICTURE_SUFFIXES, force)

@@ -15,7 +15,7 @@ from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Transport
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
     from decentral.topology.analysis.summary import TopologyAnalysis
 
 
@@ -77,10 +77,10 @@ def explain(
         from decentral.config.loading import load_experiment
         from decentral.config.resolved_methods import resolve_methods
         from decentral.experiment.prediction.plan import launch_commands
-        from decentral.experiment.setup.graph_baselines import choose_baselines
-        from decentral.experiment.setup.node_ranks import assume_node_ranks
-        from decentral.experiment.setup.preparation import check_transport_support, prepare_all
-        from decentral.experiment.setup.sites import load_present_sites
+        from decentral.experiment.preparation.graph_baselines import choose_baselines
+        from decentral.experiment.preparation.node_ranks import assume_node_ranks
+        from decentral.experiment.preparation.prepared_run import check_transport_support, prepare_all
+        from decentral.experiment.preparation.sites import load_present_sites
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
@@ -131,7 +131,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
     """Return the predicted costs of one method as a document."""
     from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
-    from decentral.experiment.setup.participation import describe_participation
+    from decentral.experiment.preparation.participation import describe_participation
     from decentral.runtime.transport.gpu.devices import COMMUNICATOR_BYTES
     from decentral.topology.analysis.summary import analyze_topology
 

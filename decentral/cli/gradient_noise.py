@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
-    from decentral.experiment.training.task import Task
+    from decentral.experiment.tasks.task import Task
 
 
 def estimate_noise(task: "Task") -> dict[str, Any]:

@@ -25,7 +25,7 @@ def join(
 
     The node starts from a neighbor's model.
     """
-    from decentral.experiment.jobs.newcomer import join_job
+    from decentral.experiment.launching.newcomer import join_job
 
     joined, folder = join_job(run, node)
     if json:

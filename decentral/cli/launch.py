@@ -120,7 +120,7 @@ def launch(
     """
     from decentral.cli.launch_files import choose_run_folder, make_relative, make_secret, print_job, write_files
     from decentral.config.loading import find_experiment, load_experiment
-    from decentral.experiment.jobs.cluster_tasks import (
+    from decentral.experiment.launching.cluster_tasks import (
         RankCounts,
         choose_command,
         count_ranks,

@@ -14,7 +14,7 @@ LARGEST_TABLE = 12  # nodes
 
 def describe_network(experiment: "Experiment", parameters: int) -> dict[str, Any] | None:
     """Return the links of a clock with matrices or a graph, as a document; a rate of null is no limit, 0 no link."""
-    from decentral.experiment.setup.simulator_setup import build_virtual_time
+    from decentral.experiment.preparation.simulator_setup import build_virtual_time
 
     clock = experiment.clock
     nodes = range(experiment.nodes)

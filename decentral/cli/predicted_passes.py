@@ -9,7 +9,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
 
 
 def predict_passes(

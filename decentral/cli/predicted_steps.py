@@ -11,7 +11,7 @@ from decentral.experiment.report.console import print_table, stdout
 if TYPE_CHECKING:
     from decentral.config import Experiment
     from decentral.experiment.prediction.step_time import Machine, Prediction, Setting
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
 
 NO_LINK = "none"
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
 
 
 def predict_statements(prepared: "Sequence[PreparedRun]") -> dict[str, Any]:

@@ -12,7 +12,7 @@ from decentral.experiment.report.progress import show_progress
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.experiment.setup.preparation import PreparedRun
+    from decentral.experiment.preparation.prepared_run import PreparedRun
 
 
 def write_refined_schedule(
@@ -24,7 +24,7 @@ def write_refined_schedule(
         ConfigError: bad input, or the file exists or cannot be written.
         DivergedError: the pilot's loss is not finite.
     """
-    from decentral.experiment.local_training.pilot import choose_norm, run_pilot
+    from decentral.experiment.prediction.pilot import choose_norm, run_pilot
     from decentral.experiment.simulation import configure_torch
     from decentral.optim.schedules import SMOOTHING, Norm, check_refinement, refine_schedule
 

@@ -28,7 +28,7 @@ def report(
     """
     from decentral.experiment.report.joint_report import is_sweep, read_joint_report, write_single_files
     from decentral.experiment.report.joint_table import read_joint_comparison
-    from decentral.experiment.scripts.document import DOCUMENT_FILE, read_script_comparison
+    from decentral.experiment.script_comparison.document import DOCUMENT_FILE, read_script_comparison
 
     if len(runs) > 1 or is_sweep(runs[0]):
         joint = read_joint_report(runs)

@@ -12,7 +12,7 @@ def simulate(
     """Simulate the experiment's main method in one process; the models are bitwise equal to those of `train`."""
     with import_without_collection():
         from decentral.config.loading import load_experiment
-        from decentral.experiment.jobs import ranks, resuming
+        from decentral.experiment.launching import ranks, resuming
         from decentral.experiment.simulation import simulate_experiment
 
     overrides = set_ or []

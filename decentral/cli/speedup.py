@@ -67,8 +67,8 @@ def speedup(
         from decentral.cli.straggler import add_straggler_override
         from decentral.cli.trace import parse_trace_rounds
         from decentral.config.loading import load_experiment
-        from decentral.experiment.jobs.netlab import build_lab
-        from decentral.experiment.jobs.speedup import measure_speedup, simulate_speedup
+        from decentral.experiment.launching.netlab import build_lab
+        from decentral.experiment.launching.speedup import measure_speedup, simulate_speedup
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
     out = _choose_folder(out, resume, continue_)
@@ -95,7 +95,7 @@ def speedup(
 
 
 def _choose_folder(out: Path | None, resume: Path | None, continues: bool) -> Path | None:
-    from decentral.experiment.jobs.resuming import parse_resume_point
+    from decentral.experiment.launching.resuming import parse_resume_point
     from decentral.experiment.results.run_folder import check_begun
 
     if parse_resume_point(resume, None, out) is not None and resume is not None:
@@ -117,7 +117,7 @@ def _check_predict(loaded: "LoadedExperiment", tune: bool) -> None:
 def _predict(file: Path, loaded: "LoadedExperiment", overrides: list[str], folder: Path) -> None:
     import torch
 
-    from decentral.experiment.jobs import ranks
+    from decentral.experiment.launching import ranks
     from decentral.experiment.prediction.comparison import predict_comparison
 
     torch.set_num_threads(loaded.experiment.threads)

@@ -30,7 +30,7 @@ def status(
     If the job was started with DECENTRAL_SECRET, set the same value.
     """
     with import_without_collection():
-        from decentral.experiment.jobs.status import NoJobError, read_status
+        from decentral.experiment.launching.status import NoJobError, read_status
     job_status = read_status(job)
     if not watch and json:
         print_json(job_status)

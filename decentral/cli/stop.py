@@ -25,7 +25,7 @@ def stop(
     checkpoint, as after SIGTERM. If the job was started with DECENTRAL_SECRET, set the same value.
     """
     with import_without_collection():
-        from decentral.experiment.jobs.status import NoJobError, read_status, request_stop
+        from decentral.experiment.launching.status import NoJobError, read_status, request_stop
 
     status = request_stop(job)
     print_stderr("the job has been asked to stop, and will stop even if you interrupt this command")

@@ -45,7 +45,7 @@ def sweep(
     failed cell's exit code.
     """
     with import_without_collection():
-        from decentral.experiment.jobs.sweep import SweepRequest, run_cell, run_sweep
+        from decentral.experiment.launching.sweep import SweepRequest, run_cell, run_sweep
         from decentral.experiment.sweep.folder import SweepFolder
 
     if resume is not None and out is not None:

@@ -56,9 +56,9 @@ def _or_here(file: Path) -> Path:
 def _find_plan(experiment: "Experiment") -> "Plan | None":
     """Return the plan, but not at the further ranks of a launcher; another topology counts as `auto`."""
     from decentral.config import Topology
-    from decentral.experiment.jobs.ranks import join_world
+    from decentral.experiment.launching.ranks import join_world
+    from decentral.experiment.preparation.stream_plans import find_plan
     from decentral.experiment.run import experiment_digest
-    from decentral.experiment.setup.stream_plans import find_plan
     from decentral.runtime.events import disable_logging
     from decentral.runtime.launch.launchers.detection import detect_launcher
     from decentral.runtime.planning.stream_plans import agree_on_plan

@@ -50,8 +50,8 @@ def train(
     with import_without_collection():
         from decentral.cli.straggler import add_straggler_override
         from decentral.cli.trace import parse_trace_rounds
-        from decentral.experiment.jobs.netlab import build_lab
-        from decentral.experiment.jobs.train import train_experiment
+        from decentral.experiment.launching.netlab import build_lab
+        from decentral.experiment.launching.train import train_experiment
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
     traced = parse_trace_rounds(trace, trace_rounds)

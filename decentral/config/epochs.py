@@ -13,7 +13,7 @@ from decentral.config import Experiment, KeyPath
 
 KEYS = ("rounds", "evaluate_every", "warmup", "at", "offset", "every")
 """Keys that count rounds, in whichever section they stand."""
-COUNT_SAMPLES = "decentral.experiment.setup.epochs:count_training_samples"
+COUNT_SAMPLES = "decentral.experiment.preparation.epochs:count_training_samples"
 """The function that loads the data to count it. It needs torch, so it is imported only if a file has epochs."""
 
 _EPOCHS = re.compile(r"(\d+\.?\d*|\.\d+) *epochs?", re.IGNORECASE)

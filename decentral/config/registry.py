@@ -91,8 +91,8 @@ MIXERS: dict[str, str] = {
     "public-copies": "decentral.algorithms.mixers.public_copies:PublicCopies",
     "pairwise": "decentral.algorithms.mixers.pairwise:Pairwise",
     "newest-value": "decentral.algorithms.mixers.newest_value:NewestValue",
-    "scheduled-streams": "decentral.algorithms.mixers.streams.scheduled:ScheduledStreams",
-    "streams": "decentral.algorithms.mixers.streams.free_running:Streams",
+    "scheduled-streams": "decentral.algorithms.streaming.scheduled:ScheduledStreams",
+    "streams": "decentral.algorithms.streaming.free_running:Streams",
 }
 """What the option `mixer` of a method may name; no mixer has the name of a method."""
 

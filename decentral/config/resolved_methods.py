@@ -16,7 +16,7 @@ from decentral.errors import DecentralError
 NO_PAPER = "(no paper)"
 """Ends the label of a combination that is not published."""
 
-FIND_DEFAULT_RATE = "decentral.experiment.training.optimizer:find_default_rate"
+FIND_DEFAULT_RATE = "decentral.experiment.tasks.optimizer:find_default_rate"
 """The function that reads an optimizer's own default. It needs torch, so it is imported only if a file needs it."""
 
 ADAM_RATE = 0.001

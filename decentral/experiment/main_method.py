@@ -30,6 +30,11 @@ from decentral.experiment.comparison.compare import (
     write_comparison,
 )
 from decentral.experiment.comparison.tuning import Progress
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
+from decentral.experiment.preparation.simulator_setup import clock_kind
+from decentral.experiment.preparation.sites import load_own_site
+from decentral.experiment.preparation.stream_plans import add_plans, keep_plan
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.round_log import open_round_log
@@ -37,11 +42,6 @@ from decentral.experiment.results.run_folder import MetricsWriter, format_metric
 from decentral.experiment.results.shared_record import SharedMetricsWriter
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
 from decentral.experiment.scoring.privacy_budget import fit_to_budget
-from decentral.experiment.setup.consensus_steps import load_consensus_steps
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.setup.simulator_setup import clock_kind
-from decentral.experiment.setup.sites import load_own_site
-from decentral.experiment.setup.stream_plans import add_plans, keep_plan
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World

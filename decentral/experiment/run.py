@@ -29,38 +29,38 @@ from decentral.errors import (
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
-from decentral.experiment.local_training.batch_meter import BatchMeter
+from decentral.experiment.loops.asynchronous_loop import train_asynchronously
+from decentral.experiment.loops.ddp import HostedDDP, ddp_group
+from decentral.experiment.loops.hosted_nodes import HostedNodes
+from decentral.experiment.loops.hosted_rank import HostedRank
+from decentral.experiment.loops.hosted_share import host_share
+from decentral.experiment.loops.loop import EvaluateFunction, align_clocks_before, train
+from decentral.experiment.loops.segments import read_progress
+from decentral.experiment.loops.shared_faults import share_faults
+from decentral.experiment.loops.simulated_nodes import SimulatedNodes, StackedNodes
+from decentral.experiment.preparation.gradient_times import read_gradient_seconds
+from decentral.experiment.preparation.prepared_run import PreparedRun, check_transport_support, is_user_method
+from decentral.experiment.preparation.private_setup import omit_withheld_loss
+from decentral.experiment.preparation.same_inputs import check_same_inputs
+from decentral.experiment.preparation.separate_models import has_averaged_model
+from decentral.experiment.preparation.simulated_driver import build_simulated_driver
+from decentral.experiment.preparation.simulator_setup import open_event_log
+from decentral.experiment.preparation.stragglers import find_cpu_share
+from decentral.experiment.preparation.vectorization import choose_pass_nodes
 from decentral.experiment.results.run_folder import save_model
 from decentral.experiment.results.summary import find_target
 from decentral.experiment.results.transport_names import gather_transports
+from decentral.experiment.scoring.batch_meter import BatchMeter
 from decentral.experiment.scoring.evaluation import EvaluationCallback, Evaluator, ShareFunction
 from decentral.experiment.scoring.node_evaluation import NodeEvaluator
 from decentral.experiment.scoring.notice_meter import NoticeMeter
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
 from decentral.experiment.scoring.token_recovery import build_token_recovery
 from decentral.experiment.scoring.training_objective import ObjectiveMeter
-from decentral.experiment.setup.gradient_times import read_gradient_seconds
-from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, is_user_method
-from decentral.experiment.setup.private_setup import omit_withheld_loss
-from decentral.experiment.setup.same_inputs import check_same_inputs
-from decentral.experiment.setup.separate_models import has_averaged_model
-from decentral.experiment.setup.simulated_driver import build_simulated_driver
-from decentral.experiment.setup.simulator_setup import open_event_log
-from decentral.experiment.setup.stragglers import find_cpu_share
-from decentral.experiment.setup.vectorization import choose_pass_nodes
+from decentral.experiment.tasks.objective import Objective
+from decentral.experiment.tasks.running_statistics import StatisticsEstimator
+from decentral.experiment.tasks.traced_objective import TracedGradient, trace_optimizer
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
-from decentral.experiment.training.asynchronous_loop import train_asynchronously
-from decentral.experiment.training.ddp import HostedDDP, ddp_group
-from decentral.experiment.training.hosted_nodes import HostedNodes
-from decentral.experiment.training.hosted_rank import HostedRank
-from decentral.experiment.training.hosted_share import host_share
-from decentral.experiment.training.loop import EvaluateFunction, align_clocks_before, train
-from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.running_statistics import StatisticsEstimator
-from decentral.experiment.training.segments import read_progress
-from decentral.experiment.training.shared_faults import share_faults
-from decentral.experiment.training.simulated_nodes import SimulatedNodes, StackedNodes
-from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
@@ -213,7 +213,7 @@ def _survive(world: World, driver: RankDriver) -> AbstractContextManager[None]:
     """Return the context of a run; under `survive`, it lets the other nodes go on if this one ends before them."""
     if not world.transport.survive:
         return nullcontext()
-    from decentral.experiment.training.surviving_run import survive_run
+    from decentral.experiment.loops.surviving_run import survive_run
 
     return survive_run(world, driver)
 

@@ -15,16 +15,16 @@ from decentral.experiment.comparison.compare import compare_simulated, select_si
 from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.main_method import simulate_main_method
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.preparation.graph_baselines import choose_baselines
+from decentral.experiment.preparation.prepared_run import prepare_all, prepare_main_method
+from decentral.experiment.preparation.stream_plans import add_plans, keep_plan
+from decentral.experiment.preparation.unused_settings import warn_unused_settings
 from decentral.experiment.results.earlier_defaults import keep_comparison_defaults
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
 from decentral.experiment.run import check_simulatable
-from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
-from decentral.experiment.setup.graph_baselines import choose_baselines
-from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
-from decentral.experiment.setup.stream_plans import add_plans, keep_plan
-from decentral.experiment.setup.unused_settings import warn_unused_settings
-from decentral.experiment.training.precision import Precision
+from decentral.experiment.tasks.precision import Precision
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.own_device import resolve_own_device
 

@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop import api, job
-from decentral.integrations.loop.model.joint_model import find_owners, join_models
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
 from decentral.integrations.mistakes import entry_point
@@ -31,6 +30,7 @@ from decentral.integrations.trainers.whole_states import accept_whole_state, has
 from decentral.patches.accelerate_state import list_prepared_loaders, list_prepared_models
 from decentral.patches.trainer_methods import run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
+from decentral.runtime.replica.joint_model import find_owners, join_models
 
 
 @entry_point()

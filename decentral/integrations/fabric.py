@@ -14,12 +14,12 @@ except ModuleNotFoundError:
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api
-from decentral.integrations.loop.model.joint_model import find_owners, join_models
 from decentral.integrations.trainers.merged_model import copy_merged_state, use_merged
 from decentral.integrations.trainers.node_state import dump_node_state, load_node_state
 from decentral.integrations.trainers.prepared_models import PreparedModels
 from decentral.integrations.trainers.strategies import allow_unscaling, join_job, name_node_file
 from decentral.runtime.launch.nodes.counting import RanksPerNode
+from decentral.runtime.replica.joint_model import find_owners, join_models
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]

@@ -3,8 +3,9 @@
 After each gradient the node sleeps until a slower machine would have finished. It sleeps instead of computing, because
 a busy node would also slow the others if there are more nodes than cores.
 
-`experiment/setup/stragglers.py` builds a `Straggler` from an experiment's `stragglers` and `least_gradient_s`. A run
-wraps its gradients with `slow_gradient`. DDP sends within the backward pass, so it uses `slow_step` and `delay_bucket`.
+`experiment/preparation/stragglers.py` builds a `Straggler` from an experiment's `stragglers` and `least_gradient_s`.
+A run wraps its gradients with `slow_gradient`. DDP sends within the backward pass, so it uses `slow_step` and
+`delay_bucket`.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -10,7 +10,7 @@ from decentral.config.registry import METHODS, MIXERS, class_of
 from decentral.config.resolved_methods import NO_PAPER, resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
-from decentral.experiment.setup.preparation import _plan_method, build_local_optimizer
+from decentral.experiment.preparation.prepared_run import _plan_method, build_local_optimizer
 from decentral.interface.guarantees import Guarantee
 from tests.algorithms.laws.methods import build_settings
 

@@ -49,7 +49,7 @@ WORKER = """
 import json, sys, time, warnings
 import decentral
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 
 warnings.simplefilter("ignore")
 for line in sys.stdin:

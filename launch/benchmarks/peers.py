@@ -24,7 +24,7 @@ from decentral.config.loading import load_experiment
 from decentral.experiment.comparison.search import Settings, search
 from decentral.experiment.results.paired_ratio import compare_pairs
 from decentral.experiment.results.tuning import Candidate
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from launch.benchmarks.cluster import Cluster, keep, open_cluster, read_kept
 from launch.benchmarks.peers_rank import HOSTS, STEP_S, build_model
 

@@ -23,12 +23,12 @@ from decentral.data.dataset import Data
 from decentral.data.minibatches import Minibatches
 from decentral.errors import DivergedError
 from decentral.experiment.api.settings import load
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.objective import find_clipping_factor
-from decentral.experiment.training.scoring import score
-from decentral.experiment.training.task import Task, load_experiment_data
+from decentral.experiment.tasks.objective import find_clipping_factor
+from decentral.experiment.tasks.scoring import score
+from decentral.experiment.tasks.task import Task, load_experiment_data
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Layout
 from launch.benchmarks.line_speeds.runs import read_choice

@@ -26,7 +26,7 @@ import torch
 
 import decentral
 from decentral.config import Transport
-from decentral.experiment.jobs.train import train_experiment
+from decentral.experiment.launching.train import train_experiment
 from decentral.experiment.report.console import print_table
 from decentral.interface.fused import warm_up
 from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT

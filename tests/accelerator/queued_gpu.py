@@ -12,8 +12,8 @@ from time import monotonic
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams import shadow
-from decentral.algorithms.mixers.streams.allocation import VectorPool
+from decentral.algorithms.streaming import shadow
+from decentral.algorithms.streaming.allocation import VectorPool
 
 
 @dataclass

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import decentral
-from decentral.algorithms.mixers.streams import scheduled
-from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS
-from decentral.algorithms.mixers.streams.pass_schedule import SHORTEST_FRAGMENT, PassPace
-from decentral.algorithms.mixers.streams.stream_options import FRAGMENTS
+from decentral.algorithms.streaming import scheduled
+from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS
+from decentral.algorithms.streaming.pass_schedule import SHORTEST_FRAGMENT, PassPace
+from decentral.algorithms.streaming.stream_options import FRAGMENTS
 from decentral.runtime import pieces
 from tests.accelerator.stand_in import records
 

@@ -11,7 +11,7 @@ from decentral.integrations.loop.arguments import rank_agreement
 from decentral.interface import double_precision
 from tests.experiment.checkpoint import runs
 from tests.experiment.checkpoint.runs import Place, models
-from tests.experiment.local_training.methods import EIGHT_ROUNDS
+from tests.experiment.preparation.local_settings.methods import EIGHT_ROUNDS
 from tests.integrations.loop import ordinary_loops as wrapped
 from tests.integrations.loop import surviving_loops
 from tests.integrations.loop.methods import OWNING

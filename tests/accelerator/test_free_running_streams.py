@@ -6,8 +6,8 @@ from time import monotonic, sleep
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.device_copies import GPUCopies, Move
-from decentral.algorithms.mixers.streams.shadow import Shadow
+from decentral.algorithms.streaming.device_copies import GPUCopies, Move
+from decentral.algorithms.streaming.shadow import Shadow
 from decentral.integrations.loop.session import Session
 from decentral.interface.processor import Processor
 from tests.accelerator import streams

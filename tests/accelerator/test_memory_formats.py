@@ -16,15 +16,15 @@ from torch import Tensor, nn
 
 from decentral.config.registry import class_of
 from decentral.experiment.exporting.export import load_run_models, select_model
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.runs import VARIATIONS, Place
-from tests.experiment.local_training import cases
-from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
+from tests.experiment.preparation.local_settings import cases
+from tests.experiment.preparation.local_settings.methods import EIGHT_ROUNDS
 from tests.integrations.loop.conftest import session  # noqa: F401
 from tests.integrations.loop.ordinary_loops import GROUPED, MORE
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.experiment.setup.consensus_steps import CONSENSUS_STEPS_FILE
+from decentral.experiment.preparation.consensus_steps import CONSENSUS_STEPS_FILE
 from tests.cli.commands import finished
 from tests.cli.conftest import Command
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.experiment.jobs.resuming import clear_begun_run, find_begun_run
+from decentral.experiment.launching.resuming import clear_begun_run, find_begun_run
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from tests.cli.conftest import Command
 

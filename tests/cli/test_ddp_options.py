@@ -9,8 +9,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import _should_co
 
 from decentral.config.loading import load_experiment
 from decentral.config.options import method_section
-from decentral.experiment.setup.preparation import prepare_main_method
-from decentral.experiment.training.task import Task
+from decentral.experiment.preparation.prepared_run import prepare_main_method
+from decentral.experiment.tasks.task import Task
 from decentral.runtime.ddp.ddp_communication import MIN_COMPRESSION_RATE, WARM_UP, DDPCommunication
 from tests.cli.conftest import Command
 

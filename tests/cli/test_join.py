@@ -8,7 +8,7 @@ import pytest
 
 from decentral.algorithms import DSGD
 from decentral.config.loading import load_experiment
-from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
+from decentral.experiment.launching.running_job import JOB_FILE, announce_job
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
 from decentral.runtime.coordination.ending import Fate

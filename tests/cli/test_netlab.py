@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.experiment.jobs.netlab import build_lab, lab_options
+from decentral.experiment.launching.netlab import build_lab, lab_options
 from decentral.experiment.results.comparison import Network
 from tests.cli.conftest import Command
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from decentral.experiment.jobs.sweep import SweepRequest, run_cell
+from decentral.experiment.launching.sweep import SweepRequest, run_cell
 from tests.cli.conftest import Command
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")

@@ -8,7 +8,7 @@ import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.jobs.ranks import check_before_launch
+from decentral.experiment.launching.ranks import check_before_launch
 
 
 def told(file: Path, nproc: int | None) -> list[tuple[type[Warning], str]]:

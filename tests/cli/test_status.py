@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from decentral.config import Transport
-from decentral.experiment.jobs import status_file as job_status
+from decentral.experiment.launching import status_file as job_status
 from decentral.runtime.coordination.reports import Activity, Report, Reports
 from decentral.runtime.health import status
 from decentral.runtime.launch.supervision.job_store import JobStore

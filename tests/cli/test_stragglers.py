@@ -10,8 +10,8 @@ from decentral.config import Transport
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.setup.preparation import check_transport_support, prepare_all, prepare_main_method
-from decentral.experiment.setup.stragglers import find_cpu_share
+from decentral.experiment.preparation.prepared_run import check_transport_support, prepare_all, prepare_main_method
+from decentral.experiment.preparation.stragglers import find_cpu_share
 from decentral.runtime.cpu_share import CgroupLocation
 from tests.cli.commands import finished
 from tests.cli.conftest import Command

@@ -11,7 +11,7 @@ import pytest
 
 from decentral.cli.trace import parse_trace_rounds
 from decentral.errors import ConfigError
-from decentral.experiment.jobs.ranks import trace_options
+from decentral.experiment.launching.ranks import trace_options
 from decentral.runtime.timeline import DEFAULT_ROUNDS
 from tests.cli.commands import finished
 from tests.cli.conftest import Command

@@ -8,7 +8,7 @@ import torch
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.experiment.training.task import Task, build_task
+from decentral.experiment.tasks.task import Task, build_task
 from tests.support.combinations import for_each_row
 
 EXPERIMENT = {"nodes": 2, "rounds": 2, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}

@@ -9,7 +9,7 @@ import torch
 import decentral as api
 from decentral.config.loading import validate_sections
 from decentral.experiment.results.recorded_experiment import restore_experiment
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.earlier_tables import TABLES
 from tests.data.files import fault

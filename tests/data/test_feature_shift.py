@@ -10,7 +10,7 @@ from decentral import config
 from decentral.config.loading import load_experiment
 from decentral.data.feature_shift import SHIFTS, FeatureShift, _rotate, build_shift, draw_transform
 from decentral.errors import ConfigError
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from tests.support.combinations import for_each, for_each_row
 
 IMAGES = config.ImageShift(name="images", rotation=40, contrast=0.5, brightness=0.5, noise=0.3)

@@ -12,7 +12,7 @@ import torch
 from decentral.config.loading import validate_sections
 from decentral.data.readers import libsvm
 from decentral.errors import ConfigError
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from tests.data.files import load
 from tests.support.combinations import for_each_row
 

@@ -13,7 +13,7 @@ from torch.utils.data import Subset
 from decentral.config.loading import validate_sections
 from decentral.data.dataset import Data
 from decentral.data.split_checks import check_split
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from tests.data.datasets import Points
 from tests.data.files import fault
 from tests.experiment.notices import TARGETS, ignore

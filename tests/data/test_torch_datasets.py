@@ -17,7 +17,7 @@ from decentral.data.stored_samples import StoredColumn
 from decentral.data.torch_datasets import are_datasets, find_targets
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.scoring.data_distribution import compute_data_distribution
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from tests.data import datasets
 from tests.support.combinations import for_each_row
 

@@ -18,11 +18,11 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.experiment.checkpoint.store import CheckpointStore
+from decentral.experiment.loops import asynchronous_evaluation, asynchronous_rank, kept_snapshots
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.experiment.run import run_rank, simulate
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training import asynchronous_evaluation, asynchronous_rank, kept_snapshots
 from decentral.runtime.coordination.asynchronous_stop import AsynchronousStop
 from decentral.runtime.transport.store.errors import StoreError
 from tests.algorithms.contract.ranks import on_ranks

@@ -11,12 +11,12 @@ from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.prediction.plan import bytes_per_round
+from decentral.experiment.preparation.gradient_times import build_intervals, build_time_factors
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
+from decentral.experiment.preparation.simulator_setup import EVENT_LOG_FILE, build_virtual_time
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import check_simulatable, simulate
-from decentral.experiment.setup.gradient_times import build_intervals, build_time_factors
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE, build_virtual_time
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.support.combinations import for_each
 

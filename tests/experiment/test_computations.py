@@ -9,11 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from decentral.experiment.prediction.plan import dry_run
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.tasks.traced_objective import TracedGradient
 from decentral.experiment.tracing.recording import TraceSettings
-from decentral.experiment.training.traced_objective import TracedGradient
 from decentral.interface.local_problem import LocalProblem
 from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime import stragglers

@@ -12,7 +12,7 @@ import decentral
 from decentral.algorithms import SEPARATE_MODELS_METHODS
 from decentral.config import Transport
 from decentral.errors import ConfigError
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.distillation_cases import FEDDF, TRUST

@@ -14,15 +14,15 @@ from decentral.config.networks import LINK_KEYS, Network
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.comparison.search import list_options
+from decentral.experiment.preparation.graph_baselines import choose_baselines
+from decentral.experiment.preparation.simulator_setup import build_virtual_time
+from decentral.experiment.preparation.unused_settings import warn_unused_settings
 from decentral.experiment.report.network_figure import group_bandwidths
 from decentral.experiment.report.network_texts import format_bandwidths, list_network_lines
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
-from decentral.experiment.scripts.comparing import Plan
-from decentral.experiment.scripts.variants import Variant, choose_variants
-from decentral.experiment.setup.graph_baselines import choose_baselines
-from decentral.experiment.setup.simulator_setup import build_virtual_time
-from decentral.experiment.setup.unused_settings import warn_unused_settings
+from decentral.experiment.script_comparison.comparing import Plan
+from decentral.experiment.script_comparison.variants import Variant, choose_variants
 from decentral.topology.builder import _list_matchings
 from decentral.topology.network_graph import read_links
 from tests.support.combinations import for_each, for_each_row

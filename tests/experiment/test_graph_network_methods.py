@@ -9,7 +9,7 @@ from decentral import simulate
 from decentral.algorithms import HUB_METHODS
 from decentral.config.registry import class_of
 from decentral.experiment.results.evaluation import Evaluation
-from tests.experiment.local_training.methods import SIMULATED, choose_settings
+from tests.experiment.preparation.local_settings.methods import SIMULATED, choose_settings
 from tests.topology.graph_networks import build_backbone, build_barbell, shuffle_nodes
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -14,11 +14,11 @@ from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.accountant import Release, compute_epsilon
 from decentral.errors import ConfigError, DivergedError, Notice
 from decentral.experiment.prediction.plan import dry_run
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import create_run_folder, move_run_aside, read_metrics
 from decentral.experiment.scoring.privacy_claims import INCOMPLETE
-from decentral.experiment.setup.preparation import prepare_main_method
 from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.notices import ALL_SAMPLES, NOTHING_LEFT, ignore
 
@@ -96,7 +96,7 @@ def test_a_budget_needs_a_whole_ledger_that_nothing_has_voided(tmp_path: Path) -
 
 def test_a_stored_run_that_would_be_refused_opens_and_resumes_without_a_budget(tmp_path: Path) -> None:
     place = build_place(tmp_path, epsilon=3)
-    with patch("decentral.experiment.setup.private_setup.list_leaks", return_value=iter(())):
+    with patch("decentral.experiment.preparation.private_setup.list_leaks", return_value=iter(())):
         run = place.simulate("run", data="digits")
     assert RunResult(run).model() is not None
     assert read_privacy(build_place(tmp_path, noise=2).simulate("run", data="digits", resume="", rounds=5)).rounds == 5

@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 import decentral
 from decentral.data.text import load_pydoc_topics
 from decentral.errors import ConfigError
-from decentral.experiment.training.objective import flat_parameters
-from decentral.experiment.training.task import Task, build_task
+from decentral.experiment.tasks.objective import flat_parameters
+from decentral.experiment.tasks.task import Task, build_task
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as command  # noqa: F401
 from tests.experiment.notices import TARGETS, ignore

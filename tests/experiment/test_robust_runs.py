@@ -12,15 +12,15 @@ from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
 from decentral.experiment.benchmarks.byzantine import build_table
 from decentral.experiment.exporting.export import load_run_models, select_model
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.checkpoint.runs import TREE, Place, assert_same, metrics, models
-from tests.experiment.training.model_scores import scored
+from tests.experiment.tasks.model_scores import scored
 from tests.integrations.loop.ordinary_loops import in_ordinary_loops, same
 from tests.support.combinations import for_each
 

@@ -16,11 +16,11 @@ from decentral.experiment.exporting.export import load_run_models, select_model
 from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes, predict_step
 from decentral.experiment.prediction.step_time import Machine, Setting
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.experiment.checkpoint.runs import Place
 from tests.experiment.notices import STARVING_DECAY, ignore

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from decentral.experiment.training.objective import build_layout
+from decentral.experiment.tasks.objective import build_layout
 from decentral.interface.moved_views import MAX_PLACES, MovedViews
 from decentral.runtime.parameter_views import ParameterViews
 

@@ -14,7 +14,7 @@ from types import ModuleType
 
 import pytest
 
-from decentral.experiment.jobs.netlab import lab_options
+from decentral.experiment.launching.netlab import lab_options
 from decentral.experiment.results.comparison import Network
 from tests.launch.conftest import NETLAB
 from tests.support.combinations import for_each, for_each_row

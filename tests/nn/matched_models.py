@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from decentral import config
-from decentral.experiment.training.models import build_model
+from decentral.experiment.tasks.models import build_model
 
 
 class Written(nn.Module):

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.checkpoint import checkpoint
 
-from decentral.experiment.training.language_models import Transformer
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.language_models import Transformer
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.nn.core_subnetwork import CoreSubnetwork, add_low_rank
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from decentral import config
 from decentral.errors import ConfigError
-from decentral.experiment.training.objective import build_layout
+from decentral.experiment.tasks.objective import build_layout
 from decentral.nn import WeightMatching
 from decentral.nn.axis_rules import find_tensors
 from decentral.nn.permutation_search import solve_assignment

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral import config
-from decentral.experiment.training.optimizer import build_optimizer_factory
+from decentral.experiment.tasks.optimizer import build_optimizer_factory
 from tests.optim.cases import CASES
 
 INPUTS = torch.arange(80.0).square().sin().view(10, 2, 4)

@@ -11,8 +11,8 @@ import pytest
 from decentral import optim
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.experiment.setup.preparation import prepare_main_method
-from decentral.experiment.training.optimizer import (
+from decentral.experiment.preparation.prepared_run import prepare_main_method
+from decentral.experiment.tasks.optimizer import (
     build_optimizer_factory,
     count_state_vectors,
     find_stepping_class,

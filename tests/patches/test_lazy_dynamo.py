@@ -59,7 +59,7 @@ USER_PROGRAM = """
 import torch
 import decentral
 from decentral import config
-from decentral.experiment.training.optimizer import build_optimizer_factory
+from decentral.experiment.tasks.optimizer import build_optimizer_factory
 
 decentral.init()
 model = torch.nn.Linear(2, 1)

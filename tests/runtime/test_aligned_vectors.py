@@ -14,13 +14,13 @@ from torch import Tensor, nn
 
 from decentral.config.registry import METHODS
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import Objective, build_layout, flat_parameters
-from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.experiment.tasks.objective import Objective, build_layout, flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.interface import alignment
 from decentral.interface.alignment import ALIGNMENT, clone_vector
 from decentral.runtime import parameter_views
 from decentral.runtime.parameter_views import ParameterViews
+from decentral.runtime.replica.flat_model import FlatModel
 from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.experiment.checkpoint.runs import Place, models
 from tests.integrations.loop.every_method import CASES, Loop, in_sessions

@@ -13,8 +13,8 @@ from torch import nn
 import decentral
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.preparation.prepared_run import prepare, prepare_main_method
 from decentral.experiment.results.summary import topology_key
-from decentral.experiment.setup.preparation import prepare, prepare_main_method
 from decentral.experiment.sweep.cells import list_cells
 from decentral.integrations.loop.arguments.settings import resolve_topology
 from decentral.integrations.loop.session import Session

@@ -31,7 +31,7 @@ Douillard et al. 2025 (arXiv:2501.18512) for fragments; Koloskova et al. 2019 (a
 differences.
 """
 
-# This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `mixers/streams/`.
+# This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `streaming/`.
 
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal

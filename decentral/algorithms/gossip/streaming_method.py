@@ -8,10 +8,10 @@ from pydantic import Discriminator, Field, Tag, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
-from decentral.algorithms.mixers.streams.pass_schedule import PassSchedule
-from decentral.algorithms.mixers.streams.scheduled import FragmentSchedule, ScheduledStreams
-from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.algorithms.streaming.free_running import PacingOptions, Streams
+from decentral.algorithms.streaming.pass_schedule import PassSchedule
+from decentral.algorithms.streaming.scheduled import FragmentSchedule, ScheduledStreams
+from decentral.algorithms.streaming.stream_options import StreamOptions
 from decentral.config.earlier_defaults import MAX_SLOWDOWN
 from decentral.config.options import InFile
 from decentral.config.resolved_methods import given

@@ -22,7 +22,7 @@ from decentral.experiment.api.settings import ExperimentSource, load, write_expe
 from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.comparison.tuning import Progress
-from decentral.experiment.jobs.ranks import format_command
+from decentral.experiment.launching.ranks import format_command
 from decentral.experiment.results.run_folder import check_begun, name_run_folder
 from decentral.experiment.simulation import compare_experiment, simulate_experiment
 

@@ -75,8 +75,8 @@ def _locate_error(request_file: Path) -> Path:
 
 
 def _run_job(request: JobRequest) -> None:
-    from decentral.experiment.jobs.speedup import measure_speedup
-    from decentral.experiment.jobs.train import train_experiment
+    from decentral.experiment.launching.speedup import measure_speedup
+    from decentral.experiment.launching.train import train_experiment
 
     if request.verb == "speedup":
         measure_speedup(

@@ -22,6 +22,9 @@ from decentral.errors import ConfigError
 from decentral.experiment.api.graph import Graph
 from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.exporting.matched_export import load_model
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
+from decentral.experiment.preparation.sites import load_present_sites
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
@@ -37,12 +40,9 @@ from decentral.experiment.results.reading import read_comparison, read_evaluatio
 from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.results.recorded_experiment import restore_experiment
 from decentral.experiment.results.summary import describe_metric
-from decentral.experiment.setup.consensus_steps import load_consensus_steps
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.setup.sites import load_present_sites
-from decentral.experiment.training.model_groups import deal_models
-from decentral.experiment.training.models import build_model
-from decentral.experiment.training.scoring import EVALUATION_BATCH
+from decentral.experiment.tasks.model_groups import deal_models
+from decentral.experiment.tasks.models import build_model
+from decentral.experiment.tasks.scoring import EVALUATION_BATCH
 from decentral.topology.drawing.picture import Picture
 from decentral.topology.stochastic_matrices import Floats
 

@@ -10,7 +10,7 @@ from typing import Any
 from decentral.errors import ConfigError
 from decentral.experiment.api.experiments import check_importable, choose_folder
 from decentral.experiment.api.settings import ExperimentSource, load, to_plain, write_experiment
-from decentral.experiment.jobs.sweep import SweepRequest, run_sweep
+from decentral.experiment.launching.sweep import SweepRequest, run_sweep
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.paper_files import list_plain_records

@@ -11,9 +11,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.ddp import HostedDDP
-from decentral.experiment.training.objective import Objective
+from decentral.experiment.loops.ddp import HostedDDP
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.tasks.objective import Objective
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.rank import RankDriver
 

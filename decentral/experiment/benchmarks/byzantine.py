@@ -17,10 +17,10 @@ from decentral.config.loading import load_experiment, validate_sections
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.config.shipped import list_shipped_experiments
 from decentral.errors import DivergedError, Notice
+from decentral.experiment.preparation.prepared_run import prepare
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import prepare
-from decentral.experiment.training.task import Task, build_task
+from decentral.experiment.tasks.task import Task, build_task
 
 ATTACKS = ("none", "sign-flip", "label-flip", "alie", "foe", "mimic", "dissensus", "noise", "nan")
 

@@ -32,9 +32,9 @@ from decentral.experiment.benchmarks.cluster_model import LAYERS, SleepingLayers
 from decentral.experiment.benchmarks.large import PLAIN
 from decentral.experiment.benchmarks.own_loop import open_session, to_arguments
 from decentral.experiment.benchmarks.step_subjects import check_only
+from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.tree_hook import TreeState, tree_hook
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.driver_building import build_driver

@@ -15,15 +15,15 @@ from typing import Any
 import numpy as np
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.algorithms.mixers.streams.state import StreamsState
+from decentral.algorithms.streaming.state import StreamsState
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.benchmarks.large_model import Reading, SleepingModel, StepCost, time_copy_s, time_steps
 from decentral.experiment.benchmarks.own_loop import open_session, to_arguments
 from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
+from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.training.ddp import ddp_group
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 

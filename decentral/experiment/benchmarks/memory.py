@@ -24,11 +24,11 @@ from decentral.errors import ConfigError
 from decentral.experiment.benchmarks.own_loop import build_model_and_optimizer, build_step
 from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
 from decentral.experiment.comparison.compare import Recording
+from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.prediction.plan import memory_bytes
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_all
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.setup.preparation import PreparedRun, prepare_all
-from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up
 from decentral.runtime.launch.driver_building import build_driver

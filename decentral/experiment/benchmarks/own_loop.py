@@ -12,8 +12,8 @@ from decentral.config.options import MethodSection
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.config.section import Section
 from decentral.experiment.benchmarks.baselines import Step
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.ddp import ddp_group
+from decentral.experiment.loops.ddp import ddp_group
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 

@@ -27,11 +27,11 @@ from decentral.experiment.benchmarks.step_subjects import BARE, BARE_STEPS, Subj
 from decentral.experiment.prediction.machine_probe import probe_machine
 from decentral.experiment.prediction.plan import predict_step
 from decentral.experiment.prediction.step_time import Link, Machine, Setting
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_all
+from decentral.experiment.preparation.sites import load_own_site
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.setup.preparation import PreparedRun, prepare_all
-from decentral.experiment.setup.sites import load_own_site
 from decentral.interface.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.drivers.driver import Driver

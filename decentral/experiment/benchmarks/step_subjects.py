@@ -16,12 +16,12 @@ from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.benchmarks.baselines import BASELINES, PLAIN_DDP, Step, build_ddp_method, do_nothing
 from decentral.experiment.benchmarks.own_loop import UNWRAPPED, build_own_loop, select_wrapped
-from decentral.experiment.local_training.batch_sizes import report_first_size
+from decentral.experiment.loops.ddp import ddp_group
+from decentral.experiment.loops.hosted_rank import HostedRank
 from decentral.experiment.prediction.plan import bytes_per_round
+from decentral.experiment.preparation.local_settings.batch_sizes import report_first_size
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.run import build_driver
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.ddp import ddp_group
-from decentral.experiment.training.hosted_rank import HostedRank
 from decentral.integrations.loop.session import Session
 from decentral.runtime.ddp.ddp_communication import describe_torch_backend
 from decentral.runtime.drivers.driver import all_reduce_bytes

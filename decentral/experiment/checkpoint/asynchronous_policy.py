@@ -5,7 +5,7 @@ segments, and a signal or the timer ends the current segment early.
 """
 
 from decentral.experiment.checkpoint.checkpointers import Checkpointer
-from decentral.experiment.training.segments import SegmentPolicy, SnapshotFunction
+from decentral.experiment.loops.segments import SegmentPolicy, SnapshotFunction
 
 
 class SegmentCheckpointer(SegmentPolicy):

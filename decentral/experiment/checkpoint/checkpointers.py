@@ -14,8 +14,8 @@ from decentral.errors import ConfigError, MissingEnvironmentError, PreemptedErro
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.checkpoint.saveable_state import refuse_unsaveable
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
-from decentral.experiment.training.segments import SnapshotFunction
-from decentral.experiment.training.snapshot import Snapshot
+from decentral.experiment.loops.segments import SnapshotFunction
+from decentral.experiment.loops.snapshot import Snapshot
 from decentral.runtime.coordination.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.tree_messages import TreeMessages

@@ -12,8 +12,8 @@ from time import monotonic
 
 from decentral import config
 from decentral.experiment.checkpoint.store import Manifest
+from decentral.experiment.loops.snapshot import Snapshot
 from decentral.experiment.results.comparison import Evaluation
-from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.launch.process_settings import handle_signals
 

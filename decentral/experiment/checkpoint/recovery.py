@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.resume import ResumePoint, check_manifest, warn_of_changes
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest, name_node_files
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.pooling import pool
 

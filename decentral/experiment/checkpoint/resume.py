@@ -22,14 +22,14 @@ from decentral.experiment.checkpoint.later_results import set_later_results_asid
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
 from decentral.experiment.checkpoint.saveable_state import find_unsaveable_state, refuse_unsaveable
 from decentral.experiment.checkpoint.store import CheckpointStore, Manifest
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.preparation.simulator_setup import fingerprint_link_matrices
 from decentral.experiment.results.comparison import ClockKind, Evaluation
 from decentral.experiment.results.run_folder import (
     collect_versions,
     write_run_description,
 )
 from decentral.experiment.scoring.privacy_claims import fingerprint_public_data
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
 from decentral.runtime.atomic_write import append_line
 from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery

@@ -7,8 +7,8 @@ after the first.
 import torch
 
 from decentral.errors import ConfigError
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.runtime.planning.method_trial import MAX_NUMBERS
 from decentral.runtime.state_serialization import pack
 

@@ -24,8 +24,8 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from decentral.errors import ConfigError
+from decentral.experiment.loops.snapshot import Snapshot
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
-from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime import pieces
 from decentral.runtime.atomic_write import flush_folder, write_durably
 from decentral.runtime.state_serialization import unshare_memory

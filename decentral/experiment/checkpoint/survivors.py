@@ -12,8 +12,8 @@ from time import monotonic, sleep
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.experiment.checkpoint.checkpointers import Checkpointer, format_report, parse_reports
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
-from decentral.experiment.training.segments import SnapshotFunction
-from decentral.experiment.training.snapshot import Snapshot
+from decentral.experiment.loops.segments import SnapshotFunction
+from decentral.experiment.loops.snapshot import Snapshot
 from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World

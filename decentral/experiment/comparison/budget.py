@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from math import ceil
 
 from decentral.errors import DivergedError
+from decentral.experiment.loops.loop import TrainingSchedule
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.scoring.evaluation import EvaluationCallback
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.loop import TrainingSchedule
 
 EVALUATIONS = 20
 """Number of evaluations within the budget, unless the experiment has `evaluate_every_s`."""

@@ -23,6 +23,14 @@ from decentral.experiment.comparison.networks import describe_compared_network
 from decentral.experiment.comparison.recipes import read_recipe
 from decentral.experiment.comparison.run_worlds import check_real_nodes, run_in_own_world
 from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_untuned_methods, tune
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation.gradient_times import complete_clock
+from decentral.experiment.preparation.graph_baselines import stands_for_ddp
+from decentral.experiment.preparation.prepared_run import PreparedRun, check_transport_support, prepare_all
+from decentral.experiment.preparation.privacy_leaks import refuse_further_runs
+from decentral.experiment.preparation.simulator_setup import clock_kind
+from decentral.experiment.preparation.sites import load_own_site
+from decentral.experiment.preparation.stream_plans import add_plans
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, ClockKind, Comparison, ScoreName
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
@@ -48,14 +56,6 @@ from decentral.experiment.scoring.data_distribution import compute_data_distribu
 from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.scoring.privacy_budget import fit_to_budget
 from decentral.experiment.scoring.privacy_claims import account_privacy, is_private, keep_ledger
-from decentral.experiment.setup.consensus_steps import load_consensus_steps
-from decentral.experiment.setup.gradient_times import complete_clock
-from decentral.experiment.setup.graph_baselines import stands_for_ddp
-from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, prepare_all
-from decentral.experiment.setup.privacy_leaks import refuse_further_runs
-from decentral.experiment.setup.simulator_setup import clock_kind
-from decentral.experiment.setup.sites import load_own_site
-from decentral.experiment.setup.stream_plans import add_plans
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.world import World

@@ -18,10 +18,10 @@ import decentral
 from decentral.config import Experiment, Pretrained, Quadratics
 from decentral.config.section import OWN_CODE_PATTERN
 from decentral.config.user_code import digest_user_files
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.inputs import DATA, PACKAGES
 from decentral.experiment.scoring.privacy_claims import is_private
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 
 _DIGITS = 16
 

@@ -14,12 +14,12 @@ from pathlib import Path
 from decentral.config.earlier_defaults import spell_as_earlier
 from decentral.config.notices import print_stderr
 from decentral.experiment.comparison.fingerprints import fingerprint_runs
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.preparation.simulator_setup import fingerprint_link_matrices
 from decentral.experiment.results.inputs import DATA, Inputs, describe_doubt, has_user_changes, mark_unverified
 from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 from decentral.experiment.results.run_folder import create_attempt_folder, read_start, write_json
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
 
 RESULT_FILE = "result.json"
 _IGNORED_KEYS = {

@@ -12,13 +12,13 @@ from decentral.config.options import method_section
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.prediction.machine_probe import measure_step_seconds
+from decentral.experiment.preparation.gradient_times import complete_clock, read_gradient_seconds
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.results.speedups import add_efficiencies, add_times_to_same_loss
-from decentral.experiment.setup.gradient_times import complete_clock, read_gradient_seconds
-from decentral.experiment.setup.preparation import prepare_main_method
 
 LIMIT_FOLDER = "limit"
 LIMIT_NAME = "all-reduce, free network"

@@ -10,12 +10,12 @@ import networkx as nx
 
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce
 from decentral.config.networks import ALL_PAIRS, GRAPH, Link, LinkSettings
+from decentral.experiment.preparation.graph_baselines import select_network
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.comparison import ClockKind
 from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.links import Edge, Links, Pairs, Range
 from decentral.experiment.results.run_folder import read_network
-from decentral.experiment.setup.graph_baselines import select_network
-from decentral.experiment.setup.preparation import PreparedRun
 from decentral.topology.auto.request import AUTO
 from decentral.topology.network_graph import find_network_graph, list_edge_links, name_network, read_links
 

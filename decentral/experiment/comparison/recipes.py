@@ -3,8 +3,8 @@
 from statistics import mean
 
 from decentral.config import Algorithm, MethodSection
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.recipe import Recipe
-from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.momenta import read_momenta
 
 

@@ -11,7 +11,7 @@ from math import inf
 
 from decentral.config import Transport
 from decentral.errors import ConfigError, DivergedError, ExcludedNodeError
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.world import World

@@ -1,7 +1,7 @@
 """Searches for a method's best settings, by changing one setting at a time.
 
 Every method gets the same maximum number of trials. The caller supplies the function that makes a trial, so experiments
-(`tuning.py`) and scripts (`scripts/tuning.py`) share this search.
+(`tuning.py`) and scripts (`script_comparison/tuning.py`) share this search.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 from decentral.algorithms.gossip.streaming_method import has_whole_passes
 from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, OUTER_MOMENTUM, PASS_OUTER_MOMENTA
 from decentral.config import Algorithm, MethodSection
+from decentral.experiment.preparation.graph_baselines import stands_for_ddp
 from decentral.experiment.results.tuning import Candidate, TuningResult
-from decentral.experiment.setup.graph_baselines import stands_for_ddp
 
 Settings = Mapping[str, Any]
 Trial = Callable[[Settings, Candidate | None], Candidate]

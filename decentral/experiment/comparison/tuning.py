@@ -21,16 +21,16 @@ from decentral.errors import ConfigError, DivergedError, suggest_name
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
 from decentral.experiment.comparison.search import SEARCHED, Settings, list_options, search, try_grid
+from decentral.experiment.preparation.fewer_nodes import keep_first_nodes
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare
+from decentral.experiment.preparation.privacy_leaks import TUNING, has_budget
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import MetricsWriter, method_folder_name
 from decentral.experiment.results.summary import compute_medians, describe_metric, find_target
 from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResult, TuningSetup
-from decentral.experiment.setup.fewer_nodes import keep_first_nodes
-from decentral.experiment.setup.preparation import PreparedRun, prepare
-from decentral.experiment.setup.privacy_leaks import TUNING, has_budget
-from decentral.experiment.training.task import Task, build_task
+from decentral.experiment.tasks.task import Task, build_task
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 Progress = Callable[[str, Evaluation | int], None]

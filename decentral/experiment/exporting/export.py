@@ -22,12 +22,12 @@ from decentral.algorithms.hub.hub_method import HUB
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore
-from decentral.experiment.local_training.sparsity import deploy_saved
+from decentral.experiment.preparation.local_settings.sparsity import deploy_saved
+from decentral.experiment.preparation.participation import has_server
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.privacy_ledger import read_ledger
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, locate_model
-from decentral.experiment.setup.participation import has_server
 from decentral.runtime.averaged_model import StateDict, to_summation_dtype
 from decentral.runtime.tensor_files import write_tensors
 

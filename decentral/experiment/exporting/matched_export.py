@@ -11,9 +11,9 @@ from pathlib import Path
 
 from decentral.errors import ConfigError
 from decentral.experiment.exporting.export import RunModels, load_run_models, select_model
-from decentral.experiment.local_training.weight_matching import build_matching
+from decentral.experiment.preparation.local_settings.weight_matching import build_matching
 from decentral.experiment.results.recorded_experiment import restore_experiment
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.averaged_model import StateDict
 

@@ -8,8 +8,8 @@ from decentral.config import PRETRAINED, Experiment, Pretrained
 from decentral.config.models import get_model_tag
 from decentral.errors import ConfigError
 from decentral.experiment.results.recorded_experiment import restore_experiment
-from decentral.experiment.training.pretrained import save_pretrained
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.pretrained import save_pretrained
+from decentral.experiment.tasks.task import build_task
 from decentral.runtime.averaged_model import StateDict
 
 

@@ -10,11 +10,11 @@ from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.comparison.tuning import Progress
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.preparation.graph_baselines import choose_baselines
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
-from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
-from decentral.experiment.setup.graph_baselines import choose_baselines
 
 PREDICTION_FOLDER = "predicted"  # subfolder of a measured comparison that holds the simulated comparison
 

@@ -12,7 +12,7 @@ from time import perf_counter
 import torch
 
 from decentral.experiment.prediction.step_time import Machine
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.runtime.launch.process_settings import count_cores
 
 _SMALLEST_BYTES = 1 << 16

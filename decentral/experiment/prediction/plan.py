@@ -14,7 +14,6 @@ from decentral.algorithms.centralized.tree_allreduce import count_bytes_sent
 from decentral.config.user_code import describe_error
 from decentral.data.stored_samples import StoredColumn
 from decentral.errors import ConfigError
-from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction import token_traffic
 from decentral.experiment.prediction.step_time import (
     Prediction,
@@ -23,9 +22,10 @@ from decentral.experiment.prediction.step_time import (
     predict_ddp,
     predict_rounds,
 )
-from decentral.experiment.setup.node_ranks import assume_node_ranks
-from decentral.experiment.setup.preparation import PreparedRun, is_user_method
-from decentral.experiment.training.optimizer import count_state_vectors
+from decentral.experiment.preparation.local_settings.batch_sizes import report_first_size
+from decentral.experiment.preparation.node_ranks import assume_node_ranks
+from decentral.experiment.preparation.prepared_run import PreparedRun, is_user_method
+from decentral.experiment.tasks.optimizer import count_state_vectors
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import State
 from decentral.interface.processor import PassConditions, PassPrediction

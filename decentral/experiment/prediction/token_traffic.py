@@ -14,7 +14,7 @@ from torch import Tensor
 from decentral.algorithms.tokens.counting_round import COUNT_MESSAGE_KINDS
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.interface.peer import LossAndGradient, Payload
 from decentral.runtime.drivers.dry_run import ExchangeRecord, RoundRecord
 from decentral.runtime.drivers.lockstep import LockstepDriver

@@ -1,7 +1,7 @@
 """The results of one method in a comparison: `SeedResult` for each run, and `MethodResult` over all seeds.
 
 `summary.py` computes them from a run's evaluations, and `speedups.py` adds the speed-ups. For a comparison of a user's
-script, `scripts/results.py` builds them: a variant of the script is then a method, and a repetition is a seed.
+script, `script_comparison/results.py` builds them: a variant is then a method, and a repetition is a seed.
 
 The target is the accuracy, test loss or own score that a run is to reach. The merged model is the mean of all nodes'
 models. A run "without a clock" is a simulation without virtual time, whose seconds have no meaning.

@@ -15,7 +15,7 @@ from decentral.config import Experiment, Section
 from decentral.data.stored_samples import StoredColumn
 from decentral.experiment.results.comparison import Document
 from decentral.experiment.scoring.diagnostics import compute_gradient, draw_fixed_sample, gradient_diversity
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 from decentral.interface.double_precision import squared_norm
 from decentral.topology.stochastic_matrices import Floats
 

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.experiment.results.comparison import NodeSpread
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 from decentral.interface.double_precision import squared_norm
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from decentral.data.dataset import Data
-from decentral.experiment.local_training.weight_matching import build_matching, is_matched
+from decentral.experiment.loops.loop import TrainingSchedule
+from decentral.experiment.preparation.local_settings.weight_matching import build_matching, is_matched
 from decentral.experiment.results.comparison import (
     AsynchronousProgress,
     ControlStatistics,
@@ -36,11 +37,10 @@ from decentral.experiment.scoring.diagnostics import (
 from decentral.experiment.scoring.sharpness import measure_sharpness
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
 from decentral.experiment.scoring.training_objective import ObjectiveMeter
-from decentral.experiment.training.loop import TrainingSchedule
-from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.running_statistics import StatisticsEstimator
-from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.objective import Objective
+from decentral.experiment.tasks.running_statistics import StatisticsEstimator
+from decentral.experiment.tasks.scoring import TIMEOUT_FACTOR, Score, score
+from decentral.experiment.tasks.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
 from decentral.patches.ddp_internals import read_ignored_names

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import torch
 
 from decentral.experiment.scoring.diagnostics import compute_gradient, draw_fixed_sample
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 from decentral.interface.double_precision import squared_norm
 from decentral.interface.sample_weights import SampleWeights
 from decentral.seeding import build_generator

@@ -16,9 +16,9 @@ from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.scoring.diagnostics import summarize_accuracies
 from decentral.experiment.scoring.evaluation import EvaluationCallback, ShareFunction, score_node
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
-from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.objective import Objective
+from decentral.experiment.tasks.scoring import TIMEOUT_FACTOR, Score
+from decentral.experiment.tasks.task import Task
 from decentral.runtime.drivers.driver import Driver
 
 

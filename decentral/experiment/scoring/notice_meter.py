@@ -4,10 +4,10 @@ from math import isnan
 from typing import Any
 
 from decentral.experiment.checkpoint.policy import RestoredCheckpoint
+from decentral.experiment.loops.hosted_nodes import HostedNodes
+from decentral.experiment.loops.loop import EvaluateFunction
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.scoring.evaluation import EvaluationCallback
-from decentral.experiment.training.hosted_nodes import HostedNodes
-from decentral.experiment.training.loop import EvaluateFunction
 from decentral.runtime.statistics import count_notice_bytes
 
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from decentral.algorithms.private.accountant import Release, find_noise, round_up
 from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.preparation.privacy_leaks import NO_BUDGET
+from decentral.experiment.preparation.private_setup import get_private_method
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE, read_ledger
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.setup.privacy_leaks import NO_BUDGET
-from decentral.experiment.setup.private_setup import get_private_method
 
 MAX_NOISE_FACTOR = 2.0
 """How many times its planned noise a run may get. With much more, the last rounds would undo the training."""

@@ -12,13 +12,13 @@ from zlib import crc32
 
 from decentral.algorithms.private.accountant import Release
 from decentral.algorithms.private.private_method import PrivateMethod
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.preparation.privacy_leaks import TUNING, list_leaks
+from decentral.experiment.preparation.private_setup import get_private_method
 from decentral.experiment.results.comparison import SeedResult
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE, LedgerEntry, append_entry, read_ledger
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.setup.privacy_leaks import TUNING, list_leaks
-from decentral.experiment.setup.private_setup import get_private_method
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 
 INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so the privacy budget that the run has spent is unknown"
 

@@ -27,7 +27,7 @@ from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.scoring.diagnostics import draw_fixed_sample
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import split_batch
 from decentral.runtime.drivers.driver import Driver

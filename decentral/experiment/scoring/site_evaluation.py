@@ -17,14 +17,14 @@ from decentral.algorithms.distillation.alone import Alone
 from decentral.data.dataset import Data
 from decentral.data.site_scale import isolate_site
 from decentral.errors import DivergedError
-from decentral.experiment.local_training.unused_parameters import skip_unused_parameters
+from decentral.experiment.loops.loop import TrainingSchedule, train
+from decentral.experiment.loops.simulated_nodes import SimulatedNodes
+from decentral.experiment.preparation.local_settings.unused_parameters import skip_unused_parameters
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.comparison import Scores, SiteResult
 from decentral.experiment.results.paired_ratio import to_finite
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.loop import TrainingSchedule, train
-from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
-from decentral.experiment.training.simulated_nodes import SimulatedNodes
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.scoring import TIMEOUT_FACTOR, Score, score
+from decentral.experiment.tasks.task import Task
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 

@@ -13,8 +13,8 @@ import torch
 from decentral.algorithms.tokens.token import compute_digest
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.errors import LostMeetingError
+from decentral.experiment.loops.loop import FinalCallback
 from decentral.experiment.results.comparison import TokenLocation
-from decentral.experiment.training.loop import FinalCallback
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver

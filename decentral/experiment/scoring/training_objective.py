@@ -24,11 +24,11 @@ from decentral import config
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.sample_loader import Pair
 from decentral.errors import Notice
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.paired_ratio import to_finite
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
-from decentral.experiment.training.scoring import TIMEOUT_FACTOR, score
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.objective import flat_parameters
+from decentral.experiment.tasks.scoring import TIMEOUT_FACTOR, score
+from decentral.experiment.tasks.task import Task
 from decentral.interface.double_precision import squared_norm
 from decentral.runtime.drivers.driver import Driver
 

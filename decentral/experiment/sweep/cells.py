@@ -15,7 +15,7 @@ from decentral.config.loading import LoadedExperiment, validate_document
 from decentral.config.topology import hide_edges
 from decentral.config.values import flatten_settings, format_value
 from decentral.errors import ConfigError
-from decentral.experiment.setup.privacy_leaks import refuse_further_runs
+from decentral.experiment.preparation.privacy_leaks import refuse_further_runs
 
 MAX_CELLS = 1000
 """Slurm's default limit for an array, too."""

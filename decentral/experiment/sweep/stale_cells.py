@@ -11,7 +11,7 @@ from decentral.experiment.results.inputs import DATA, Inputs, has_user_changes
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.sweep.cells import Cell
 from decentral.experiment.sweep.folder import SweepFolder
-from decentral.experiment.training.task import build_task
+from decentral.experiment.tasks.task import build_task
 
 
 def list_cells_to_run(folder: SweepFolder, cells: Sequence[Cell], indices: Iterable[int]) -> Iterator[int]:

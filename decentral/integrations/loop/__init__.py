@@ -2,9 +2,8 @@
 
 The algorithm is a coroutine that awaits a gradient. The user's forward and backward pass compute that gradient, and
 `optimizer.step()` hands it to the algorithm.
-Begin with `replica.py`. The public functions are in `job.py` and `api.py`.
+Begin with the core, `decentral.runtime.replica`. The public functions are in `job.py` and `api.py`.
 
-    replica.py          the core: one model on one rank, which is told what happens; experiments use it too
     watch/              finds out what the script does, and tells the replica
     session.py          builds a wrapped model from its parts
     wrapped_model.py    one wrapped model
@@ -13,7 +12,7 @@ Begin with `replica.py`. The public functions are in `job.py` and `api.py`.
     gradient_hooks.py   hooks on parameters that keep no model alive
     neighbors.py        gossip of any tensors, without a model
     arguments/          turns the arguments of `wrap` into a plan, or refuses them
-    model/              the module as one vector, and the average of all nodes' models
+    model/              the average of all nodes' models
     optimizers/         the user's optimizer and schedulers
     steps/              the loop of `optimizer.steps`
     data/               the batches of an epoch, and the node's position in them

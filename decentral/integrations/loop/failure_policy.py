@@ -7,7 +7,6 @@ import networkx as nx
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.crash_report import CrashReport
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
@@ -15,6 +14,7 @@ from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import check_survival, check_surviving_topology
+from decentral.runtime.replica.replica import Replica
 
 
 class FailFast:

@@ -38,17 +38,10 @@ from decentral.integrations.loop.ddp.ddp_watcher import DDPWatcher
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.measurement.step_log import StepLog
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.joint_model import list_members
-from decentral.integrations.loop.model.local_tensors import find_local_tensors
 from decentral.integrations.loop.model.model_average import Buffers
-from decentral.integrations.loop.model.model_share import ModelShare
-from decentral.integrations.loop.model.sharded_model import check_shards
 from decentral.integrations.loop.model.weight_matching import fit_matching
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.steps.joining import Joined, join
 from decentral.integrations.loop.steps.progress import ScriptProgress
 from decentral.integrations.loop.watch.first_gradient import fingerprint
@@ -67,6 +60,13 @@ from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.world import World
 from decentral.runtime.momenta import read_momenta
 from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.joint_model import list_members
+from decentral.runtime.replica.local_tensors import find_local_tensors
+from decentral.runtime.replica.model_share import ModelShare
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.sharded_model import check_shards
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 from decentral.runtime.shards import is_sharded, reshard
 from decentral.topology.node_labels import GraphOrTurns
 

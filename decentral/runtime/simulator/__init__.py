@@ -6,7 +6,7 @@ lost, each occupies the link until it is acknowledged. Nothing else takes time. 
 seed, so an experiment gives the same times on any machine. `VirtualTime` in `durations.py` computes all durations.
 Where the graph is the network, it leaves messages and collectives to `graph_links.py`.
 
-There are two engines, and `experiment/setup/simulated_driver.py` chooses between them.
+There are two engines, and `experiment/preparation/simulated_driver.py` chooses between them.
 
 The **lockstep** engine (`drivers/lockstep.py`) has no queue of events. It suffices when time cannot change what a node
 receives: every exchange has fixed partners, and waits for all of them.

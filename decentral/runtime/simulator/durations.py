@@ -1,7 +1,7 @@
 """Durations in virtual time: of gradients at their nodes, of messages on their links, and of all-reduces.
 
-Every simulator with a clock asks `VirtualTime` when something ends. `experiment/setup/simulator_setup.py` builds it
-from an experiment's `clock:` section.
+Every simulator with a clock asks `VirtualTime` when something ends. `experiment/preparation/simulator_setup.py`
+builds it from an experiment's `clock:` section.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

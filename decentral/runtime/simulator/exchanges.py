@@ -5,8 +5,8 @@ and each effect moves its node's clock on the side. For that, each step is wrapp
 effects on to the lockstep driver. The clocks are `VirtualTime.now_s`; nodes wait for each other only in effects, and
 not at the end of a round.
 
-`experiment/setup/simulated_driver.py` chooses this driver. Runs that survive outages use `SurvivingRoundSimulator`;
-here, a message that never arrives raises `DeadlockError`.
+`experiment/preparation/simulated_driver.py` chooses this driver. Runs that survive outages use
+`SurvivingRoundSimulator`; here, a message that never arrives raises `DeadlockError`.
 """
 
 from collections import Counter

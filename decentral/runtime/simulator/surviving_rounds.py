@@ -53,7 +53,7 @@ class _PostedExchange(NamedTuple):
 class SurvivingRoundSimulator(EventSimulator):
     """Simulator of gossip in rounds, whose nodes crash and come back at the outages of `time`.
 
-    `setup/simulated_driver.py` chooses it for gossip with `transport.survive` and crashes. In each round, the training
+    Experiments choose it for gossip with `transport.survive` and crashes. In each round, the training
     loop calls `bring_back` and then `advance`. Nodes that are down are left out of all measurements.
     """
 

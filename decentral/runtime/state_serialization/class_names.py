@@ -16,8 +16,8 @@ HOLD_STATE_CLASSES = (
     "decentral.compression.trees.memory",
     "decentral.interface.",
     "decentral.runtime.simulator.",
-    "decentral.experiment.training.asynchronous_evaluation",
-    "decentral.experiment.training.segments",
+    "decentral.experiment.loops.asynchronous_evaluation",
+    "decentral.experiment.loops.segments",
 )
 """Prefixes of the modules in which this package's classes of a State are searched.
 

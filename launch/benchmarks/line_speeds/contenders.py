@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS
+from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS
 from launch.benchmarks.line_speeds.runs import BATCH_SIZE, NODES, STEP_S, STEPS, Settings, measure
 
 

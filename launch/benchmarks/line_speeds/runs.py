@@ -18,15 +18,15 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import decentral
-from decentral.algorithms.mixers.streams.pass_schedule import PassSchedule
+from decentral.algorithms.streaming.pass_schedule import PassSchedule
 from decentral.config import GCIDE
 from decentral.config.resolved_methods import resolve_methods
 from decentral.data.dataset import Data
 from decentral.data.loading import load_data
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation.prepared_run import prepare_all
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.consensus_steps import load_consensus_steps
-from decentral.experiment.setup.preparation import prepare_all
 from decentral.experiment.simulation import configure_torch
 
 ROOT = Path(__file__).parents[3]

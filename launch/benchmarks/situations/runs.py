@@ -12,11 +12,11 @@ from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.comparison.limit import BUDGET_DIVISORS, LIMIT_FOLDER, add_limit
 from decentral.experiment.comparison.tuning import apply_settings
+from decentral.experiment.preparation.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation.prepared_run import prepare_all
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.consensus_steps import load_consensus_steps
-from decentral.experiment.setup.preparation import prepare_all
 from decentral.experiment.simulation import configure_torch
 from launch.benchmarks.situations.cells import Cell, load_situation
 

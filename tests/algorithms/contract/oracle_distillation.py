@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from scipy.special import entr, rel_entr, softmax
 
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 from decentral.seeding import build_turn_generator
 
 Array = Any

@@ -8,10 +8,10 @@ from torch import Tensor
 
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import experiment_digest, run_rank, simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 

@@ -14,9 +14,9 @@ import yaml
 
 import decentral
 from decentral.algorithms.gossip.streaming import Streaming
-from decentral.algorithms.mixers.streams.groups import build_streams
-from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS, MeasuredTimes, choose_pace, estimate_share
-from decentral.algorithms.mixers.streams.pass_schedule import PassPace, PassSchedule
+from decentral.algorithms.streaming.groups import build_streams
+from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS, MeasuredTimes, choose_pace, estimate_share
+from decentral.algorithms.streaming.pass_schedule import PassPace, PassSchedule
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from decentral.interface.peer import Block, LossAndGradient

@@ -11,7 +11,7 @@ from torch.nn.functional import mse_loss
 from decentral.algorithms.federated.curriculum import Curriculum
 from decentral.data.minibatches import Batches
 from decentral.data.pacing import AdmittedGradient, Pacing, SampleLosses, count_admitted
-from decentral.experiment.training.objective import Objective, flat_parameters
+from decentral.experiment.tasks.objective import Objective, flat_parameters
 from tests.algorithms.contract.problems import DIMENSION, alone
 from tests.algorithms.contract.runs import Run, sgd, simulate
 

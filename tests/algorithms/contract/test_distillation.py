@@ -12,7 +12,7 @@ import torch
 from decentral.algorithms import SEPARATE_MODELS_METHODS
 from decentral.algorithms.distillation.trust_distillation import TrustState
 from decentral.experiment.prediction.plan import dry_run
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.algorithms.contract import oracle_distillation as oracle

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
-from decentral.algorithms.mixers.streams.groups import build_streams
+from decentral.algorithms.streaming.fixed_schedule import FixedSchedule
+from decentral.algorithms.streaming.groups import build_streams
 from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block

@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.groups import build_streams, color_streams
-from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.algorithms.mixers.streams.scheduled import ScheduledStreams
+from decentral.algorithms.streaming.groups import build_streams, color_streams
+from decentral.algorithms.streaming.outer_momentum import OuterMomentum
+from decentral.algorithms.streaming.scheduled import ScheduledStreams
 from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, PASS_OUTER_MOMENTA
 from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.topology import gallery

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from decentral.algorithms.gossip.streaming import Streaming
-from decentral.algorithms.mixers.streams.groups import build_streams, color_streams
-from decentral.algorithms.mixers.streams.pass_schedule import PassPace, PassTimetable
-from decentral.algorithms.mixers.streams.timetable import Stage
+from decentral.algorithms.streaming.groups import build_streams, color_streams
+from decentral.algorithms.streaming.pass_schedule import PassPace, PassTimetable
+from decentral.algorithms.streaming.timetable import Stage
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 from decentral.runtime.drivers.dry_run import DryRun

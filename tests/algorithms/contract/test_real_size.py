@@ -5,15 +5,15 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.costs import ROOM_SHARE, compute_pass_s
-from decentral.algorithms.mixers.streams.due_fragments import DueFragments
-from decentral.algorithms.mixers.streams.free_running import Streams
-from decentral.algorithms.mixers.streams.migration import adopt_state
-from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.algorithms.mixers.streams.responder import Moment
-from decentral.algorithms.mixers.streams.shadow import Shadow
-from decentral.algorithms.mixers.streams.state import StreamsState, StreamState
-from decentral.algorithms.mixers.streams.statistics import read_pass_statistics
+from decentral.algorithms.streaming.costs import ROOM_SHARE, compute_pass_s
+from decentral.algorithms.streaming.due_fragments import DueFragments
+from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.migration import adopt_state
+from decentral.algorithms.streaming.outer_momentum import OuterMomentum
+from decentral.algorithms.streaming.responder import Moment
+from decentral.algorithms.streaming.shadow import Shadow
+from decentral.algorithms.streaming.state import StreamsState, StreamState
+from decentral.algorithms.streaming.statistics import read_pass_statistics
 from decentral.experiment.run import simulate
 from decentral.interface.effects import SENDER_DIED, Message
 from decentral.interface.processor import Processor

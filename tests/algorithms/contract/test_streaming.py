@@ -13,11 +13,11 @@ import pytest
 import torch
 
 from decentral.algorithms import STREAMING_METHODS
-from decentral.algorithms.mixers.streams.free_running import Streams
-from decentral.algorithms.mixers.streams.groups import build_streams
-from decentral.algorithms.mixers.streams.member import MOST_MISSED
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, bundle_packets
-from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.groups import build_streams
+from decentral.algorithms.streaming.member import MOST_MISSED
+from decentral.algorithms.streaming.messages import Act, Head, Numbers, bundle_packets
+from decentral.algorithms.streaming.streaming_node import StreamingNode
 from decentral.algorithms.updates.inner_step import InnerStep
 from decentral.compression.stream_code_table import CODES
 from decentral.errors import ConfigError

@@ -16,7 +16,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
 from decentral.experiment.api.settings import load
 from decentral.experiment.prediction.plan import bytes_per_round
-from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 
 EXPERIMENT = {
     "nodes": 4,

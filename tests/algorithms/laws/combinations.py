@@ -9,7 +9,7 @@ from decentral.algorithms.gossip.gossip import Order
 from decentral.algorithms.mixers.grouped import GroupExchange
 from decentral.config.registry import METHODS, MIXERS, class_of
 from decentral.errors import ConfigError
-from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from tests.algorithms.laws.methods import build_settings, prepare_run
 
 Section = dict[str, Any]

@@ -7,11 +7,11 @@ from typing import Any, TypeVar
 from decentral.algorithms import CONTROLLERS, ROBUST_METHODS
 from decentral.config.registry import METHODS
 from decentral.experiment.api.settings import load
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.local_training.methods import choose_settings
+from tests.experiment.preparation.local_settings.methods import choose_settings
 from tests.integrations.loop.methods import WRAPPABLE
 
 T = TypeVar("T")

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.config.registry import MIXERS, class_of
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.interface.guarantees import Guarantee
 from tests.algorithms.laws import equal_models, half_precision

@@ -22,7 +22,7 @@ from tests.algorithms.laws.methods import (
     run_in_sessions,
 )
 from tests.experiment.checkpoint.runs import VARIATIONS
-from tests.experiment.local_training.methods import SIMULATED
+from tests.experiment.preparation.local_settings.methods import SIMULATED
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 LONG = pytest.mark.long

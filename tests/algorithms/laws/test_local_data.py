@@ -9,9 +9,9 @@ from decentral.config.registry import METHODS
 from decentral.data.site_data import Sites
 from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
-from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks

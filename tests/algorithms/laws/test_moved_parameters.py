@@ -16,7 +16,7 @@ from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from tests.algorithms.laws.methods import build_settings, build_wrap_arguments, prepare_run
 from tests.algorithms.laws.wrapped_cases import CASES, count_ranks, has_own_loop, is_asynchronous, run_on_ranks
-from tests.experiment.local_training.methods import PRIVATE, SIMULATED
+from tests.experiment.preparation.local_settings.methods import PRIVATE, SIMULATED
 from tests.integrations.loop.every_method import Loop
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 

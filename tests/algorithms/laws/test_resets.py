@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentral.algorithms.mixers.streams.pace import Pace
+from decentral.algorithms.streaming.pace import Pace
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.interface import resets

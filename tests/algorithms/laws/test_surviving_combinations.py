@@ -9,7 +9,7 @@ from torch import Tensor
 
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from decentral.runtime.survival.protocol.liveness import Liveness

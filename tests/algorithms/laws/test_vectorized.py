@@ -11,10 +11,10 @@ from torch import nn
 
 import decentral
 from decentral.config.registry import METHODS
+from decentral.experiment.preparation import vectorization
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.run import simulate
-from decentral.experiment.setup import vectorization
-from decentral.experiment.training.joint_gradients import StackedModel
+from decentral.experiment.tasks.joint_gradients import StackedModel
 from tests.algorithms.laws.methods import EXPERIMENT, build_settings, prepare_run
 from tests.experiment.notices import LAST_STEPS, OF_SOME_METHODS, ignore
 

@@ -8,7 +8,7 @@ from torch import nn
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import half_mean_squared_error
 from decentral.data.minibatches import Batches
-from decentral.experiment.training.objective import Objective
+from decentral.experiment.tasks.objective import Objective
 
 SOURCE = RandomSource(b"test")
 

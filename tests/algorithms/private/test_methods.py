@@ -14,8 +14,8 @@ from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.clipped_sum import ClippedSum, compute_sample_gradients
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.text import next_character_loss
-from decentral.experiment.training.models import build_model
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.models import build_model
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.interface.local_problem import Batch
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.lockstep import LockstepDriver

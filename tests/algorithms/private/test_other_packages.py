@@ -7,7 +7,7 @@ from torch import nn
 from decentral.algorithms.private.accountant import Adjacency, Release, compute_epsilon
 from decentral.algorithms.private.clipped_sum import ClippedSum
 from decentral.data.dataset import half_mean_squared_error
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.private.objectives import SOURCE, build_objective
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]

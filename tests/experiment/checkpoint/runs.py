@@ -15,8 +15,8 @@ from decentral.config.loading import load_experiment
 from decentral.experiment.checkpoint.resume import ResumePoint, select_checkpoint
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method, simulate_main_method
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
-from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from decentral.algorithms import ASYNCHRONOUS_METHODS, HUB_METHODS
 from decentral.errors import ConfigError, PreemptedError
 from decentral.experiment.checkpoint.store import CheckpointStore
-from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE
+from decentral.experiment.preparation.simulator_setup import EVENT_LOG_FILE
 from tests.experiment.checkpoint.asynchronous_runs import CLOCK, STEPS, TIME, VARIATIONS, stopped
 from tests.experiment.checkpoint.runs import NODES, Place, models
 from tests.experiment.notices import BIASED, NOTHING_LEFT, ignore

@@ -20,7 +20,7 @@ from decentral.experiment.checkpoint.resume import (
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method
-from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.runs import (

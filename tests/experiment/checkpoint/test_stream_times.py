@@ -1,6 +1,6 @@
 """A loaded state of streams has the times of an earlier run, whose clock may have been ahead."""
 
-from decentral.algorithms.mixers.streams.state import StreamsState, StreamState
+from decentral.algorithms.streaming.state import StreamsState, StreamState
 
 
 def test_no_time_lies_in_the_future_and_all_keep_their_distances() -> None:

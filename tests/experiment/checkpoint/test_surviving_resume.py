@@ -11,8 +11,8 @@ import torch
 from decentral.errors import ConfigError, DivergedError, Notice, PreemptedError
 from decentral.experiment.checkpoint.policy import Signals
 from decentral.experiment.checkpoint.store import CheckpointStore
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.run_folder import read_metrics
-from decentral.experiment.setup.preparation import PreparedRun
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.drivers.driver import GradientFunction

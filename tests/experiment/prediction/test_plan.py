@@ -7,7 +7,7 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.prediction.plan import memory_bytes
-from decentral.experiment.setup.preparation import prepare_all
+from decentral.experiment.preparation.prepared_run import prepare_all
 
 CHOCO = {"name": "choco", "compression": {"name": "top-k", "k": 10}, "consensus_step": 0.1}
 

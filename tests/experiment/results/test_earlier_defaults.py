@@ -11,8 +11,8 @@ import decentral
 from decentral.config.earlier_defaults import spell_as_earlier
 from decentral.config.options import method_section
 from decentral.errors import ConfigError
-from decentral.experiment.jobs.speedup import simulate_speedup
-from decentral.experiment.jobs.sweep import SweepRequest, run_cell
+from decentral.experiment.launching.speedup import simulate_speedup
+from decentral.experiment.launching.sweep import SweepRequest, run_cell
 
 RELEASED = Path(__file__).parents[2] / "released" / "85a04de2"
 COMPARISON = """

@@ -8,9 +8,9 @@ import yaml
 
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.scoring.evaluation import Evaluator
-from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.runtime.drivers.lockstep import LockstepDriver
 
 DIGITS: dict[str, Any] = {

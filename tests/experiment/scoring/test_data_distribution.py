@@ -19,7 +19,7 @@ from decentral.experiment.scoring.data_distribution import (
     effective_classes,
     label_distance,
 )
-from decentral.experiment.training.task import Task, build_task
+from decentral.experiment.tasks.task import Task, build_task
 from tests.experiment.notices import SMALL_NODES, ignore
 
 REST: dict[str, Any] = {"nodes": 4, "rounds": 1, "algorithm": "dsgd", "topology": "ring"}

@@ -18,7 +18,7 @@ from decentral.experiment.scoring.diagnostics import (
     gradient_diversity,
     summarize_accuracies,
 )
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.scoring.diagnosed_runs import QUADRATICS, evaluated, prepared, scattered
 

@@ -6,7 +6,7 @@ import torch
 
 from decentral.data.loading import Data, half_mean_squared_error
 from decentral.experiment.scoring.gradient_noise import MAX_SAMPLES, estimate_gradient_noise
-from decentral.experiment.training.task import Task
+from decentral.experiment.tasks.task import Task
 
 
 def least_squares(inputs: torch.Tensor, nodes: int, seed: int = 0) -> Task:

@@ -9,12 +9,12 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 from decentral.errors import ConfigError
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.scoring import diagnostics, sharpness
 from decentral.experiment.scoring.sharpness import compute_curvatures
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.scoring.diagnosed_runs import QUADRATICS, evaluated, prepared, scattered
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from decentral.experiment.jobs.sweep import SweepRequest, run_cell
+from decentral.experiment.launching.sweep import SweepRequest, run_cell
 from decentral.experiment.report.estimates import Estimate
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.saturation import Curve
@@ -77,7 +77,7 @@ def test_curves_begin_at_the_smallest_run_that_arrives_and_need_no_estimate(
     def refuse(_: object) -> None:
         raise ValueError("expected more than 1 value per channel")
 
-    monkeypatch.setattr("decentral.experiment.jobs.sweep.estimate_gradient_noise", refuse)
+    monkeypatch.setattr("decentral.experiment.launching.sweep.estimate_gradient_noise", refuse)
     cases = [{"case": "short", "rounds": 2}, {"case": "a", "batch_size": 8}, {"case": "b", "batch_size": 16}]
     (saturation,) = read_joint_report([run_sweep(tmp_path, rounds=20, sweep={"size": cases})]).saturations
     assert [[*curve.speedups] for curve in saturation.curves] == [[16, 32]]

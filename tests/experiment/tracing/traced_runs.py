@@ -10,12 +10,12 @@ import torch
 import yaml
 
 from decentral.config.loading import load_experiment
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.experiment.tracing.files import RankTrace, TraceEvent
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tracing.summary import SHARES, compute_shares
-from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.replica import Replica
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.topology.topology import Topology

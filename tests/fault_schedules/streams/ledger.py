@@ -13,8 +13,8 @@ import networkx as nx
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
-from decentral.algorithms.mixers.streams.streaming_node import Snapshot, StreamingNode
+from decentral.algorithms.streaming.messages import Act, Head, Numbers
+from decentral.algorithms.streaming.streaming_node import Snapshot, StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
 from decentral.compression.stream_code_table import CODES
 from tests.fault_schedules.simulation.observer import require

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from decentral.algorithms.mixers.streams import costs
-from decentral.algorithms.mixers.streams.messages import Act, read_packets
-from decentral.algorithms.mixers.streams.rearrangement import leave_group
-from decentral.algorithms.mixers.streams.state import Hold
-from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.algorithms.streaming import costs
+from decentral.algorithms.streaming.messages import Act, read_packets
+from decentral.algorithms.streaming.rearrangement import leave_group
+from decentral.algorithms.streaming.state import Hold
+from decentral.algorithms.streaming.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import require

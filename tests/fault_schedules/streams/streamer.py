@@ -8,8 +8,8 @@ import networkx as nx
 from torch import Tensor
 
 from decentral.algorithms.gossip.gossip import Gossip
-from decentral.algorithms.mixers.streams.free_running import Streams
-from decentral.algorithms.mixers.streams.state import StreamsState
+from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.state import StreamsState
 from decentral.config import Transport
 from decentral.interface.peer import Block, Peer
 from decentral.topology.graph_validation import validate_graph

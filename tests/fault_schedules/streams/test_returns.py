@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.free_running import Streams
-from decentral.algorithms.mixers.streams.rearrangement import leave_group
+from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.rearrangement import leave_group
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
 from tests.fault_schedules.simulation.stand_ins import use_stand_ins

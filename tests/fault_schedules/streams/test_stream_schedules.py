@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from decentral.algorithms.mixers.streams import member, owner, pace, responder
-from decentral.algorithms.mixers.streams.messages import add_differences_
-from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.algorithms.mixers.streams.pace import Pace
-from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.algorithms.streaming import member, owner, pace, responder
+from decentral.algorithms.streaming.messages import add_differences_
+from decentral.algorithms.streaming.outer_momentum import OuterMomentum
+from decentral.algorithms.streaming.pace import Pace
+from decentral.algorithms.streaming.streaming_node import StreamingNode
 from tests.fault_schedules.__main__ import COMMAND, main
 from tests.fault_schedules.simulation.observer import InvariantError
 from tests.fault_schedules.streams.run import run_schedule

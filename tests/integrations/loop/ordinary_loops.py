@@ -11,8 +11,8 @@ from torch.nn.functional import cross_entropy
 from decentral.algorithms.gossip.hierarchical import GroupExchange
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.experiment.setup.preparation import PreparedRun, prepare
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks

@@ -6,8 +6,8 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.config.registry import METHODS, class_of
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from tests.algorithms.laws.methods import IN_REAL_SECONDS, build_settings
 

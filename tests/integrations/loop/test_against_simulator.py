@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.runtime.planning.method_loading import build_user_algorithm
 from tests.algorithms.contract.ranks import WIRES
 from tests.integrations.loop.every_method import WIRE

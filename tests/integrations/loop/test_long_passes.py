@@ -6,7 +6,7 @@ from time import sleep
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.pass_watch import MEMORY_STEPS, PassWatch
+from decentral.algorithms.streaming.pass_watch import MEMORY_STEPS, PassWatch
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import processor_budget
 from tests.integrations.loop.every_method import in_sessions

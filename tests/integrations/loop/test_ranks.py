@@ -15,7 +15,7 @@ from torch.nn.functional import mse_loss
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks

@@ -10,14 +10,14 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.config.registry import METHODS, class_of
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.replica import Replica
+from decentral.experiment.preparation.prepared_run import PreparedRun
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.interface.peer import Gradient
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import NODES, prepare_run
 from tests.integrations.loop.every_method import in_sessions

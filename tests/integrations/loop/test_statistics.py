@@ -24,7 +24,7 @@ from decentral.interface.distance_meter import UNKNOWN, DistanceMeter
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import build_statistics
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.local_training.methods import choose_settings
+from tests.experiment.preparation.local_settings.methods import choose_settings
 from tests.integrations.loop.every_method import WIRE
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.support.event_log import EventLog

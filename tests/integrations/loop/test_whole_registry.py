@@ -13,9 +13,9 @@ from torch import Tensor
 
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
+from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import small_vectors
 from tests.algorithms.laws.methods import NODES, build_settings, prepare_run

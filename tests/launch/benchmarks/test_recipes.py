@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.api.settings import load
+from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import prepare_main_method
-from decentral.experiment.training.scoring import score
+from decentral.experiment.tasks.scoring import score
 from decentral.interface.peer import Block
 from launch.benchmarks.recipe_runs import choose_rank, train_ddp
 from launch.benchmarks.recipe_tasks import RECIPES, Recipe

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from decentral.errors import ConfigError
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.experiment.tracing.recording import TraceSettings
-from decentral.experiment.training.objective import flat_parameters
 from tests.algorithms.contract.ranks import on_ranks
 from tests.cli.trace_events import events
 from tests.experiment.checkpoint.runs import Place

@@ -18,10 +18,10 @@ from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.comparison.compare import Recording
-from decentral.experiment.jobs.ranks import join_world, stay_in_node
+from decentral.experiment.launching.ranks import join_world, stay_in_node
 from decentral.experiment.main_method import follow_main_method, run_main_method
+from decentral.experiment.preparation.prepared_run import check_transport_support
 from decentral.experiment.results.run_folder import create_run_folder
-from decentral.experiment.setup.preparation import check_transport_support
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.world import World

@@ -153,7 +153,7 @@ def test_explain_and_launch_count_nodes_and_ranks(tmp_path: Path, capsys: pytest
     ],
 )
 def test_a_mistake_is_named_before_ranks_start(settings: Any, nproc: int | None, line: str, tmp_path: Path) -> None:
-    from decentral.experiment.jobs.train import train_experiment
+    from decentral.experiment.launching.train import train_experiment
 
     write_experiment(tmp_path, **settings)
     with pytest.raises(ConfigError, match=line):

@@ -19,7 +19,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 
 import decentral
-from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS
+from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api
 from decentral.integrations.loop.session import Session

@@ -17,10 +17,10 @@ from decentral.algorithms.tracking.d2 import D2
 from decentral.config import Transport
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
+from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.analysis.compatibility import assess_methods

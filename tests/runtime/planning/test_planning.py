@@ -13,13 +13,13 @@ from decentral.config.loading import validate_sections
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
 from decentral.integrations.loop.arguments.plans import Planner
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.session import Session
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning import node_plan
 from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import IN_OWN_LOOPS, NODES, build_settings, prepare_run

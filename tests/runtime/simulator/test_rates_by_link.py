@@ -10,7 +10,7 @@ from decentral import config, simulate
 from decentral.cli.link_matrices import describe_network
 from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
-from decentral.experiment.setup.simulator_setup import build_virtual_time
+from decentral.experiment.preparation.simulator_setup import build_virtual_time
 from decentral.runtime.simulator.lines import SimulatedLine
 
 SMALL = {"nodes": 2, "rounds": 2, "data": "quadratics", "model": "linear", "algorithm": "dsgd", "topology": "ring"}

@@ -9,7 +9,7 @@ import pytest
 import decentral
 from decentral.errors import LostNeighborError, Notice
 from decentral.experiment.api.experiments import load
-from decentral.experiment.setup.unused_settings import warn_unused_settings
+from decentral.experiment.preparation.unused_settings import warn_unused_settings
 
 EXPERIMENT = {
     "nodes": 4,

@@ -16,7 +16,7 @@ import torch
 from decentral.config.loading import validate_sections
 from decentral.config.networks import PRESETS, LinkTable
 from decentral.errors import ConfigError
-from decentral.experiment.training.asynchronous_evaluation import AsynchronousEvaluation
+from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation
 from decentral.runtime.emulation import graph_pacer, paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
 from decentral.runtime.launch.groups import process_groups

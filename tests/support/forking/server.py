@@ -32,7 +32,7 @@ PRELOADED = (
     "encodings.idna",  # by every name of a host
     "decentral.cli.main",
     "decentral.compression.fusion.kernels",
-    "decentral.experiment.jobs.train",
+    "decentral.experiment.launching.train",
     "decentral.integrations.loop.api",
     "decentral.integrations.loop.session",
     "decentral.runtime.launch.supervision.script_job",

@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.patches.ddp_internals import find_running_ddp
+from decentral.runtime.replica.flat_model import FlatModel
 
 DATA_PARALLEL_MODULES = (
     "torch.nn.parallel.distributed",

@@ -27,12 +27,7 @@ from decentral.integrations.loop.arguments.settings import (
 )
 from decentral.integrations.loop.arguments.trials import run_trials
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.model_share import ModelShare
-from decentral.integrations.loop.model.sharded_model import find_copies, refuse_copies
 from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.replica import Replica
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.ddp.communication_building import build_communication
 from decentral.runtime.drivers.rank import RankDriver
@@ -42,6 +37,11 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
 from decentral.runtime.planning.stream_plans import agree_on_plan
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.model_share import ModelShare
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.sharded_model import find_copies, refuse_copies
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 from decentral.topology.auto.plan import Plan as StreamPlan
 from decentral.topology.auto.request import Request
 from decentral.topology.node_labels import GraphOrTurns

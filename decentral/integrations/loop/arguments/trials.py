@@ -15,8 +15,6 @@ from torch import Tensor
 
 from decentral.errors import DecentralError, find_stack_level
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import GradientPart, TorchOptimizerFactory
 from decentral.interface.peer import Block, Layout, RepeatedGradient
@@ -24,6 +22,8 @@ from decentral.runtime.planning.method_loading import is_user_algorithm
 from decentral.runtime.planning.method_trial import MAX_NUMBERS
 from decentral.runtime.planning.method_trial_runs import Trial
 from decentral.runtime.planning.node_plan import NodePlan
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.user_optimizer import UserOptimizer
 
 LAYOUT = (Block("weight", (4, 3), 0), Block("bias", (4,), 12))
 """The layout of a small model of 16 numbers, for trials that do not need the user's model."""

@@ -8,14 +8,14 @@ from functools import partial
 
 from torch import Tensor
 
-from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserOptimizer
-from decentral.integrations.loop.replica import Replica
 from decentral.interface.absence import NO_LOSS
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.user_optimizer import Closure, UserOptimizer
 
 
 class DDPReplica(Replica):

@@ -11,12 +11,12 @@ from torch import Tensor
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
-from decentral.integrations.loop.optimizers.user_optimizer import Closure
 from decentral.integrations.loop.watch.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.backward_pass import is_in_backward
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.user_optimizer import Closure
 from decentral.runtime.shards import get_shard
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from zlib import crc32
 from torch import Tensor
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.replica.flat_model import FlatModel
 
 if TYPE_CHECKING:
     from decentral.nn.weight_matching import WeightMatching

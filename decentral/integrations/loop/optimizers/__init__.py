@@ -1,8 +1,7 @@
-"""The user's optimizer, closures and schedulers, as a method steps them. Begin with `user_optimizer.py`.
+"""What scripts do with their optimizers, beyond a plain step.
 
-user_optimizer.py      lets an algorithm take its local steps with the user's optimizer
 inner_optimizers.py    optimizers that hold others, and a list of optimizers as one
-local_parameters.py    trains the parameters that stay each rank's own
 closures.py            repeats the closure of `optimizer.step` at other weights
 schedulers.py          the user's learning rate schedulers
+plateau.py             gives `ReduceLROnPlateau` the same metric on all ranks
 """

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.local_parameters import hide_gradients
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.local_parameters import hide_gradients
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 

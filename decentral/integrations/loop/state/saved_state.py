@@ -37,12 +37,12 @@ from decentral.integrations.loop.arguments.method_description import (
     find_kept_options,
 )
 from decentral.integrations.loop.arguments.plans import Plan
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.launch.world import World
 from decentral.runtime.method_state import get_own_fields, pack_fields
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.replica import Replica
 
 VERSION = 2
 _KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}  # the keys that every version has

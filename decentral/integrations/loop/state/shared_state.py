@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.runtime.handover import Stateful, pack_shared
 from decentral.runtime.multirank.divided_optimizer import DividedOptimizer
+from decentral.runtime.replica.flat_model import FlatModel
 from decentral.runtime.shards import get_shard
 
 

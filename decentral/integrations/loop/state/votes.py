@@ -8,12 +8,12 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from decentral.integrations.loop.replica import Replica
 from decentral.patches.collective_count import count_collectives
 from decentral.runtime.coordination.meeting import SPARE_STEPS, Place
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.coordination.reports import Position
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.replica import Replica
 
 
 class Vote(NamedTuple):

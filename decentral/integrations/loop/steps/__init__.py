@@ -3,5 +3,4 @@
 step_loop.py           `optimizer.steps`, with `budget.py`, `resumption.py`, `skipped_passes.py` and `periodic_calls.py`
 joining.py             `decentral.finish_steps`
 batch_agreement.py     `decentral.agree_on_batch_size`
-rounded_messages.py    messages of 16 bits for parameters of 16 bits
 """

@@ -16,7 +16,6 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import ModelAverage
 from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.coordination.ending import Fate
@@ -24,6 +23,7 @@ from decentral.runtime.coordination.waits import poll
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import Handover
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.flat_model import FlatModel
 from decentral.runtime.survival.health import SurvivingHealth
 from decentral.runtime.survival.protocol.notices import describe_return
 from decentral.runtime.tensor_files import read_large_tensors, write_tensors

@@ -7,7 +7,6 @@ import networkx as nx
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.failure_policy import FailFast
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors, check_shareable
 from decentral.integrations.loop.survival.crash_report import SurvivingCrashReport
 from decentral.integrations.loop.survival.early_exit import leave_if_early
@@ -19,6 +18,7 @@ from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.replica import Replica
 from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.survival.leaving import leave_on_trouble, report_minority
 

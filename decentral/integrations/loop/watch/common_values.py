@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 from decentral.errors import ConfigError, find_stack_level
-from decentral.integrations.loop.replica import Replica
 from decentral.runtime.common_buffers import compute_checksum, is_check_due, may_lose_nodes, read_buffers
+from decentral.runtime.replica.replica import Replica
 from decentral.runtime.transport.store.errors import StoreError
 
 _KEPT_MOMENTS = 3

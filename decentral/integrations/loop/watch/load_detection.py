@@ -14,9 +14,9 @@ from zlib import crc32
 from torch import Tensor, nn
 
 from decentral.errors import find_stack_level
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.interface.weight_sample import WeightSample
 from decentral.runtime.bitwise_equality import to_bytes
+from decentral.runtime.replica.flat_model import FlatModel
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 PROBED_NUMBERS = 32

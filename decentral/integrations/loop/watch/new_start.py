@@ -27,12 +27,12 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.votes import Vote, vote_between_steps, vote_in_step
 from decentral.integrations.loop.watch.first_gradient import fingerprint
 from decentral.integrations.loop.watch.load_detection import Load, LoadDetector
 from decentral.integrations.loop.watch.weight_copies import find_weight_copies
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.replica import Replica
 
 
 @dataclass(eq=False)

@@ -14,10 +14,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
 from decentral.integrations.loop.watch.lone_parameters import LoneParameters
+from decentral.runtime.replica.flat_model import FlatModel
 
 
 class StepGuard:

@@ -18,8 +18,6 @@ from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, L
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.optimizers.closures import repeat_closure
-from decentral.integrations.loop.optimizers.user_optimizer import Closure
-from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.watch.common_values import CommonValues
 from decentral.integrations.loop.watch.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.watch.new_start import NewStart
@@ -32,6 +30,8 @@ from decentral.interface.resets import ResetPhase
 from decentral.runtime.common_buffers import BufferBroadcast, can_broadcast, list_copied
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
+from decentral.runtime.replica.replica import Replica
+from decentral.runtime.replica.user_optimizer import Closure
 
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
 """Consecutive rounds without a request for a gradient, after which a method is taken to be in an endless loop."""

@@ -6,9 +6,9 @@ A method does not declare them. So its `init` is called twice: such a tensor get
 import torch
 from torch import Tensor
 
-from decentral.integrations.loop.replica import Replica
 from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.method_state import list_tensors
+from decentral.runtime.replica.replica import Replica
 
 
 def find_weight_copies(replica: Replica) -> dict[str, Tensor]:

@@ -17,10 +17,10 @@ from torch.distributed.algorithms.join import Join
 from torch.optim import SGD
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.model.joint_model import JointModel
-from decentral.integrations.loop.model.local_tensors import find_local_tensors
 from decentral.integrations.loop.session import Session
 from decentral.patches.ddp_internals import set_ignored_names
+from decentral.runtime.replica.joint_model import JointModel
+from decentral.runtime.replica.local_tensors import find_local_tensors
 from tests.integrations.loop.features import FEATURES, Embedded, Feature, batches, mlp
 from tests.integrations.loop.lone_models import compared, same
 

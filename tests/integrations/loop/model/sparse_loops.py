@@ -9,12 +9,12 @@ from torch.nn.functional import cross_entropy
 
 from decentral.algorithms.gossip.masked_dsgd import MaskedDSGD
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.nn.sparse_training import SparseTraining
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.local_training.sparse_runs import SECTIONS
+from tests.experiment.preparation.local_settings.sparse_runs import SECTIONS
 from tests.integrations.loop.ordinary_loops import NODES, prepared
 
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from decentral.algorithms.gossip.dsgd import Order
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime import parameter_views
 from decentral.runtime.launch.world import World

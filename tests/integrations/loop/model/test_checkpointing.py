@@ -12,7 +12,7 @@ from torch.optim import SGD, Optimizer
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from decentral.errors import ConfigError
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks

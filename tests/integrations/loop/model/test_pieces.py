@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from decentral.algorithms.updates.quasi_global_momentum import MomentumRule
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.session import Session
 from decentral.interface import weight_sample
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.replica.flat_model import FlatModel
 from decentral.runtime.transport.messaging.exchanges import Exchanges
 from tests.integrations.loop.every_method import CASES, Loop, in_sessions
 from tests.integrations.loop.features import normalized

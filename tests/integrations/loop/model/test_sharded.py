@@ -20,9 +20,9 @@ import decentral
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.integrations.loop.api import get_session
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.sharded_model import check_shards
 from decentral.runtime.multirank.share import NormOverParts
+from decentral.runtime.replica.flat_model import FlatModel
+from decentral.runtime.replica.sharded_model import check_shards
 from decentral.runtime.shards import count_parts
 from tests.algorithms.laws.methods import build_settings
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 import decentral
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.run import simulate
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from tests.algorithms.laws.methods import NODES, build_settings, prepare_run
 from tests.integrations.loop.every_method import Loop, in_sessions

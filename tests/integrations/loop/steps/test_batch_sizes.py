@@ -8,7 +8,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from decentral.errors import Notice
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.tasks.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
 from decentral.optim.batch_scaling import compute_lr_factor
@@ -17,7 +17,7 @@ from decentral.runtime.launch.world import World
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.runs import Place
-from tests.experiment.local_training.batch_size_runs import AGREED, BASE, FOLLOWS, prepare, run
+from tests.experiment.preparation.local_settings.batch_size_runs import AGREED, BASE, FOLLOWS, prepare, run
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.shadow import Shadow
+from decentral.algorithms.streaming.shadow import Shadow
 from decentral.integrations.loop.watch.reset_watch import SAMPLED_NUMBERS, ResetWatch
 from decentral.interface.peer import Block
 from decentral.interface.processor import Processor

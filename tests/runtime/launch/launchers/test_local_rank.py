@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from decentral.experiment.jobs import ranks
+from decentral.experiment.launching import ranks
 from decentral.runtime.launch.launchers.detection import LaunchedRank, detect_launcher
 from decentral.runtime.launch.own_device import find_local_rank
 from decentral.runtime.launch.process_settings import use_environment
