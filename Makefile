@@ -141,7 +141,7 @@ $(VENV)/compiled: $(VENV)/installed-to-run
 	@rm -r $@.run $@.log && touch $@
 
 # The tables of step times in docs/results, into bench/: half an hour, on a quiet machine, as root for the network lab.
-STEP := $(BIN)/decentral bench step launch/bench_step.yaml
+STEP := $(BIN)/decentral bench step bench_step
 bench: $(VENV)/installed
 	rm -rf bench && mkdir bench
 	$(STEP) --out bench/one-host-5M > bench/one-host-5M.txt
@@ -152,7 +152,7 @@ bench: $(VENV)/installed
 		--out bench/100mbit-3M > bench/100mbit-3M.txt
 	$(STEP) -s 'model.hidden=[395, 395, 395]' -s batch_size=32 --netlab 4 --rate 100mbit --latency 10ms --repetitions 5 \
 		--out bench/10ms-0.3M > bench/10ms-0.3M.txt
-	$(BIN)/decentral speedup launch/slow_links.yaml --netlab 4 --rate 100mbit --out bench/slow-links > bench/slow-links.txt
+	$(BIN)/decentral speedup slow_links --netlab 4 --rate 100mbit --out bench/slow-links > bench/slow-links.txt
 	$(BIN)/decentral bench compress > bench/compress.txt
 	cat bench/*.txt
 

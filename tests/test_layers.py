@@ -565,8 +565,7 @@ def test_graphs_are_listed_without_torch_and_shown_without_matplotlib() -> None:
 @pytest.mark.unforked
 def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     """`launch FILE` checks the options of `algorithm:`, which a method's class declares, and that needs torch."""
-    experiment = str(PACKAGE.parent / "launch" / "quickstart.yaml")
-    loaded = loaded_by(run_as("launch", experiment, "--with", "slurm", "--dry-run"))
+    loaded = loaded_by(run_as("launch", "quickstart", "--with", "slurm", "--dry-run"))
     assert {"torch", "decentral.algorithms.gossip.dsgd", "decentral.algorithms.centralized.fedavg"} <= loaded
     assert not [name for name in loaded if inside(name, "decentral.algorithms.tokens") or name.endswith(".choco")]
 

@@ -17,4 +17,4 @@ def list_(json: AsJson = False) -> None:
         print_table((), summaries.items())
         stdout().print()
     stdout().print("run one by its name: decentral speedup quickstart")
-    stdout().print(f"to change one, copy its file from {find_shipped_folder('launch')}")
+    stdout().print(f"to change one, copy its file from {find_shipped_folder('launch/experiments')}")

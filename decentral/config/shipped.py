@@ -1,23 +1,22 @@
 """Locate files that ship with the package but are outside it in a checkout: `topologies/` and `launch/`."""
 
-from fnmatch import fnmatch
 from pathlib import Path
 
 PURPOSES = {
-    "First runs": "quickstart two_sites cluster_line five_families own_graph unequal_links",
-    "Starting points for your own tasks": "characters gpt resnet20 quadratics streaming_images",
-    "Gossip and graphs": "topologies relay hierarchical consensus_control sharpness",
-    "Compression": "choco_topk compressors low_communication slow_links",
-    "Non-IID data and momentum": "heterogeneity skewed_*",
-    "Tokens, stragglers and failures": "srrw_tokens slow_node straggler* failures",
-    "Scaling": "scaling many_nodes",
-    "Experiments of papers": "paper_*",
-    "Networks that the manual's results compare": "situation_*",
-    "Local training": "optimizers batch_sizes data_order sparsity weight_matching",
-    "Further families": "federated byzantine bucketing privacy distillation",
-    "Benchmarks for `decentral bench`": "bench_*",
+    "first_runs": "First runs",
+    "starting_points": "Starting points for your own tasks",
+    "graphs": "Gossip and graphs",
+    "compression": "Compression",
+    "non_iid": "Non-IID data and momentum",
+    "unreliable_nodes": "Tokens, stragglers and failures",
+    "scaling": "Scaling",
+    "papers": "Experiments of papers",
+    "situations": "Networks that the manual's results compare",
+    "local_training": "Local training",
+    "further_families": "Further families",
+    "bench": "Benchmarks for `decentral bench`",
 }
-"""The shipped experiments by what they are for, as patterns of their names."""
+"""The folders of `launch/experiments`, and what their experiments are for."""
 
 
 def find_shipped_folder(folder: str) -> Path:
@@ -29,18 +28,15 @@ def find_shipped_folder(folder: str) -> Path:
 
 def list_shipped_experiments() -> dict[str, Path]:
     """Return the shipped experiments' files by name."""
-    return {file.stem: file for file in sorted(find_shipped_folder("launch").glob("*.yaml"))}
+    files = find_shipped_folder("launch/experiments").glob("*/*.yaml")
+    return {file.stem: file for file in sorted(files, key=lambda file: file.stem)}
 
 
 def summarize_shipped_experiments() -> dict[str, dict[str, str]]:
-    """Return the first line of each shipped experiment, by purpose and name. Files of no purpose come last."""
-    remaining = {}
+    """Return the first line of each shipped experiment, by purpose and name. A user's own folders come last."""
+    summaries: dict[str, dict[str, str]] = {purpose: {} for purpose in PURPOSES.values()}
     for name, file in list_shipped_experiments().items():
+        purpose = PURPOSES.get(file.parent.name, file.parent.name)
         with file.open(encoding="utf-8") as lines:
-            remaining[name] = next(lines, "").removeprefix("#").strip()
-    summaries = {}
-    for purpose, patterns in (PURPOSES | {"Others": "*"}).items():
-        names = [name for pattern in patterns.split() for name in remaining if fnmatch(name, pattern)]
-        if names:
-            summaries[purpose] = {name: remaining.pop(name) for name in names}
+            summaries.setdefault(purpose, {})[name] = next(lines, "").removeprefix("#").strip()
     return summaries

@@ -77,7 +77,7 @@ def build_graphs() -> str:
 
 def build_experiments() -> str:
     introduction = "Commands accept these names instead of a file, as in `decentral speedup quickstart`."
-    parts = ["# Shipped experiments", NOTE, f"{introduction} The files are in `launch/`; `decentral list` shows them."]
+    parts = ["# Shipped experiments", NOTE, f"{introduction} The files are in `launch/experiments/`."]
     for purpose, summaries in summarize_shipped_experiments().items():
         rows = [f"| `{name}` | {summary} |" for name, summary in summaries.items()]
         parts += [f"## {purpose}", "\n".join(["| name | what it runs |", "|---|---|", *rows])]

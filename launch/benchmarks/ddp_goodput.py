@@ -2,7 +2,7 @@
 
     python -m launch.benchmarks.ddp_goodput [KILLS] [EVERY_S]
 
-Model, data and step time are those of `launch/failures.yaml`. Rank 0 writes a checkpoint every 100 steps. When a
+Model, data and step time are those of the experiment `failures`. Rank 0 writes a checkpoint every 100 steps. When a
 process is killed, torchrun restarts all of them, and they resume from the checkpoint. Goodput is the fraction of the
 time that went into steps which were not lost. docs/results/failures.md has the result.
 """

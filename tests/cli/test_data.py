@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from decentral.config.shipped import find_shipped_folder
 from tests.cli.conftest import Command
 
 
@@ -50,7 +49,7 @@ def test_it_draws(decentral: Command, small: Path, tmp_path: Path) -> None:
 def test_it_shows_shipped_experiments_of_other_kinds(
     decentral: Command, file: str, smaller: tuple[str, ...], words: str
 ) -> None:
-    shown = decentral("data", "show", str(find_shipped_folder("launch") / f"{file}.yaml"), *smaller)
+    shown = decentral("data", "show", file, *smaller)
     assert shown.code == 0
     assert words in shown.out
     assert "heterogeneity zeta^2" in shown.out

@@ -203,8 +203,10 @@ def test_the_shipped_experiments_are_listed(decentral: Command, tmp_path: Path) 
     )
     listed = decentral("list").out
     assert all(summary in listed for summary in summaries.values()), "each on one line"
-    assert listed.startswith("First runs:\nquickstart")
-    assert [line[:-1] for line in listed.splitlines() if line.endswith(":")] == [*PURPOSES], "each has a purpose"
+    assert listed.startswith("First runs:\ncluster_line")
+    assert [line[:-1] for line in listed.splitlines() if line.endswith(":")] == [*PURPOSES.values()], (
+        "each has a purpose"
+    )
     assert summaries.keys() == list_shipped_experiments().keys()
     (tmp_path / "quickstart.yaml").write_text("nodes: 4\n")
     noted = decentral("data", "show", "quickstart")

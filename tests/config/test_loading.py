@@ -77,7 +77,10 @@ def test_the_name_is_the_files_unless_given(file: str, name: str) -> None:
 
 def test_a_name_is_a_shipped_experiment_unless_there_is_such_a_file(folder: Path) -> None:
     shipped = load_experiment("quickstart").experiment
-    assert (shipped.name, shipped.folder) == ("quickstart", find_shipped_folder("launch").resolve())
+    assert (shipped.name, shipped.folder) == (
+        "quickstart",
+        find_shipped_folder("launch/experiments/first_runs").resolve(),
+    )
     (folder / "relay").mkdir()
     assert load_experiment("relay").experiment.name == "relay"
     assert loaded(file="quickstart").experiment.folder == folder.resolve()

@@ -9,6 +9,7 @@ from typing import Any
 from decentral.config import Experiment
 from decentral.config.data import Columns
 from decentral.config.loading import validate_sections
+from decentral.config.shipped import find_shipped_folder, list_shipped_experiments
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.earlier_defaults import keep_run_defaults
@@ -18,8 +19,17 @@ def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
     """Return the experiment of a run's `config.json`, with the run's method and seed as its only ones."""
     sections = {key: value for key, value in settings.items() if key in Experiment.model_fields and key != "label"}
     experiment = validate_sections(**sections | {"seeds": [settings["seed"]]})
-    experiment._folder = Path(settings.get("root") or Path.cwd())
+    experiment._folder = _find_root(settings)
     return _follow_record(experiment, settings)
+
+
+def _find_root(settings: Mapping[str, Any]) -> Path:
+    """Return the folder of a run's own files. Those of shipped experiments were in `launch/` up to release 0.5."""
+    root = Path(settings.get("root") or Path.cwd())
+    shipped = list_shipped_experiments().get(settings["name"])
+    if shipped is not None and root == find_shipped_folder("launch").resolve():
+        return shipped.parent
+    return root
 
 
 def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:

@@ -13,7 +13,7 @@ from torch import nn
 from decentral.config import Experiment, Linear, Logistic, Model, OwnCode, Pretrained
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
-from decentral.experiment.loops import models
+from decentral.experiment.tasks import models
 from decentral.experiment.tasks.metric import Metric
 from decentral.experiment.tasks.model_check import check_model
 from decentral.experiment.tasks.pass_size import choose_pass_size

@@ -15,6 +15,7 @@ from decentral.experiment.results.comparison import Comparison, MethodResult
 
 ROOT = Path(__file__).parents[3]
 RESULTS = ROOT / "docs" / "results" / "situations.json"
+SITUATION_FILES = ROOT / "launch" / "experiments" / "situations"
 SITUATIONS = {
     "fast_links": "fast links",
     "slow_links": "slow links",
@@ -47,7 +48,7 @@ def load_situation(name: str) -> Experiment:
 
 def read_file(name: str) -> tuple[dict[str, Any], dict[str, list[dict[str, Any]]]]:
     """Return a situation's file without its lists of further methods, and those."""
-    text = yaml.safe_load((ROOT / "launch" / f"situation_{name}.yaml").read_text())
+    text = yaml.safe_load((SITUATION_FILES / f"situation_{name}.yaml").read_text())
     lists = {key: text.pop(key) for key in ("compare", "baselines")}
     return text, lists
 

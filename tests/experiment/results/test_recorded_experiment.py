@@ -9,8 +9,10 @@ import pandas
 import pytest
 
 import decentral
+from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment import simulation
+from decentral.experiment.results.recorded_experiment import restore_experiment
 from tests.experiment.notices import COLUMNS, TARGETS, ignore
 
 SETTINGS = {"nodes": 3, "rounds": 4, "evaluate_every": 2, "batch_size": 4, "model": "linear", "optimizer": "adamw"}
@@ -59,3 +61,11 @@ def test_a_stored_run_resumes_as_it_began(tmp_path: Path, monkeypatch: pytest.Mo
     assert len(decentral.RunResult("run").predict("table.csv")) == len(TABLE)
     with pytest.raises(ConfigError):
         decentral.simulate(settings, out="new")
+
+
+def test_a_shipped_experiment_finds_its_files_after_they_have_moved(tmp_path: Path) -> None:
+    experiment = load_experiment("unequal_links").experiment
+    settings = experiment.model_dump(mode="json") | {"seed": 0}
+    restored = restore_experiment(settings | {"root": str(Path(decentral.__file__).resolve().parents[1] / "launch")})
+    assert (restored.folder / "next_character.py").is_file()
+    assert restore_experiment(settings | {"root": str(tmp_path)}).folder == tmp_path, "a user's copy keeps its folder"

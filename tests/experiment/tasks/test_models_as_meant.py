@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import Notice
-from decentral.experiment.loops import pass_size
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.scoring.data_distribution import compute_initial_heterogeneity
 from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
+from decentral.experiment.tasks import pass_size
 from decentral.experiment.tasks.models import _set_training_mode
 from decentral.experiment.tasks.pass_size import choose_pass_size
 from tests.algorithms.contract.ranks import on_ranks

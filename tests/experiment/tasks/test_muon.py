@@ -12,7 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.tasks.optimizer import build_optimizer_factory
 from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.training.muon import Muon
+from decentral.optim import Muon
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS
 
 pytestmark = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")

@@ -80,7 +80,7 @@ import sys
 import torch
 import torch.distributed as dist
 import decentral
-from decentral.integrations.loop.steps import script_collectives
+from decentral.integrations.loop.watch import script_collectives
 
 
 class Averaging(torch.optim.SGD):

@@ -38,12 +38,11 @@ def test_no_cell_is_missing() -> None:
 def test_a_change_of_a_file_outdates_the_cells_that_it_concerns(
     old: str, new: str, missing: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    text = (ROOT / "launch" / "situation_two_sites.yaml").read_text()
+    text = (cells.SITUATION_FILES / "situation_two_sites.yaml").read_text()
     assert old in text
-    (tmp_path / "launch").mkdir()
     changed = yaml.safe_load(text.replace(old, new))
-    (tmp_path / "launch" / "situation_two_sites.yaml").write_text(yaml.safe_dump(changed))
-    monkeypatch.setattr(cells, "ROOT", tmp_path)
+    (tmp_path / "situation_two_sites.yaml").write_text(yaml.safe_dump(changed))
+    monkeypatch.setattr(cells, "SITUATION_FILES", tmp_path)
     assert sorted(find_missing("two_sites", read_cells())) == sorted(missing)
 
 

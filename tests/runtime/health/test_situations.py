@@ -11,7 +11,7 @@ from tests.cli.signal_handlers import restore_process as restore_process
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(300)]
 
-SITUATIONS = sorted((Path(__file__).parents[3] / "launch").glob("situation_*.yaml"))
+SITUATIONS = sorted((Path(__file__).parents[3] / "launch" / "experiments" / "situations").glob("situation_*.yaml"))
 TRAINING = ("data", "partition", "model", "optimizer", "batch_size")
 DISTINCT = {str([*map(yaml.safe_load(file.read_text()).get, TRAINING)]): file for file in SITUATIONS}
 """Situations that differ only in their network are the same on one machine."""

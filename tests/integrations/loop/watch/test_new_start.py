@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import new_start
+from decentral.integrations.loop.watch import new_start
 from tests.integrations.loop.every_method import CASES, EVERY, Loop, in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.support.combinations import for_each
