@@ -34,7 +34,7 @@ test-long: $(VENV)/installed
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
-EXTRAS_TESTS := tests/compression/test_kernels.py tests/compression/test_tree_kernels.py tests/compression/test_kernel_compilation.py tests/docs/test_api_examples.py tests/integrations/trainers tests/algorithms/private/test_other_packages.py tests/integrations/loop/test_models_and_optimizers.py
+EXTRAS_TESTS := tests/primitives/test_equality.py tests/compression/test_kernels.py tests/compression/test_tree_kernels.py tests/compression/test_kernel_compilation.py tests/docs/test_api_examples.py tests/integrations/trainers tests/algorithms/private/test_other_packages.py tests/integrations/loop/test_models_and_optimizers.py
 # It takes 18 GiB, so no other test runs beside it.
 LARGE_TEST := tests/runtime/transport/test_large_frames.py
 test-release:

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from decentral.compression.compressor import Compressor, Space
 from decentral.compression.random_key import RandomKey
-from decentral.compression.triton_trial import can_run_kernels, runs_on_kernels
 from decentral.config import compression as config
 from decentral.config.options import InFile
 from decentral.config.section import Section
 from decentral.errors import Notice, find_stack_level
 from decentral.interface.fused import DTYPES
+from decentral.primitives.dispatch import can_run_kernels, runs_on_kernels
 
 CompressorSpec = Annotated[str | Mapping[str, Any] | Section, InFile(config.Compression)]
 """A compressor's name, a mapping with `name` and options, or a config section."""
@@ -75,7 +75,7 @@ def compile_kernels(compressor: Compressor, like: Tensor) -> None:
     """Compile all kernels that a compressor can launch on the GPU of `like`, if any. It takes no memory there."""
     if not (compressor.fits_kernels and runs_on_kernels(like)):
         return
-    from decentral.compression.kernels.launch import compile_only
+    from decentral.primitives.kernels.launch import compile_only
 
     kernels = compressor.load_kernels()
     x = torch.empty(compressor.space.size, dtype=torch.float32, device="meta")

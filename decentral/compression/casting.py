@@ -18,9 +18,9 @@ from decentral.compression.compiled_passes import load_difference, magnitude_key
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.random_key import RandomKey
-from decentral.compression.triton_trial import runs_on_kernels
 from decentral.interface.fused import add_bfloat16, add_differences_, is_fusible
 from decentral.interface.fused_loops import CHUNK, view_as_bits, view_as_float, widen_bfloat16
+from decentral.primitives.dispatch import runs_on_kernels
 
 
 @dataclass(frozen=True)

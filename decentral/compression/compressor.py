@@ -29,10 +29,10 @@ from torch import Tensor
 from decentral.compression.deferred_checks import check_later
 from decentral.compression.gpu_dispatch import GPUKernels, flatten_for_kernels
 from decentral.compression.random_key import RandomKey
-from decentral.compression.triton_trial import runs_on_kernels
 from decentral.errors import DivergedError, LostNeighborError
 from decentral.interface.fused import is_fusible
 from decentral.interface.peer import Layout
+from decentral.primitives.dispatch import runs_on_kernels
 
 Array = np.ndarray[Any, Any]
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.triton_trial import runs_on_kernels
+from decentral.primitives.dispatch import runs_on_kernels
 
 MOST_PARTS, LEAST_PART = 64, 1 << 20
 """Parts in which torch's operations take a vector, and the fewest numbers of one."""

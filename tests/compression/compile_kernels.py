@@ -21,13 +21,14 @@ from unittest.mock import patch
 import networkx as nx
 import torch
 
-from decentral.compression import Space, build_compressor, building, compressor, triton_trial
+from decentral.compression import Space, build_compressor, building, compressor
 from decentral.compression.fusion import fused_pass
 from decentral.compression.stream_code_table import CODES
 from decentral.compression.trees import bucket
 from decentral.compression.trees.block_codes import is_rotated
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.norms import Matrix
+from decentral.primitives import dispatch
 from decentral.runtime.trees.average import TreeAverage, TreeRank
 from decentral.topology.trees.routes import Routes
 from tests.algorithms.contract.small_experiments import DIGITS, prepared, simulated
@@ -60,8 +61,8 @@ JOBS: list[dict[str, Any]] = [
 
 def use_kernels() -> None:
     """Send all vectors to the kernels, after the trial that a GPU gets."""
-    original = triton_trial.runs_on_kernels
-    try_triton = cache(triton_trial.find_triton_obstacle)
+    original = dispatch.runs_on_kernels
+    try_triton = cache(dispatch.find_triton_obstacle)
 
     def runs_on_kernels(x: torch.Tensor) -> bool:
         assert try_triton(CPU) is None, try_triton(CPU)
@@ -81,7 +82,7 @@ def wait_for_compiler() -> None:
 
 
 def run_trial() -> None:
-    triton_trial.runs_on_kernels(torch.zeros(1))
+    dispatch.runs_on_kernels(torch.zeros(1))
 
 
 def run_groups() -> None:

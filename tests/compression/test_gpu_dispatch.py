@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from decentral.compression import Space, build_compressor, check_gpu_support, list_gpu_compressors
-from decentral.compression.triton_trial import runs_on_kernels
 from decentral.errors import Notice
+from decentral.primitives.dispatch import runs_on_kernels
 from tests.support.combinations import for_each
 
 
@@ -51,12 +51,10 @@ print("triton" in sys.modules)
 
 def test_a_gpu_does_without_kernels_that_cannot_be_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Triton was taken whenever it was installed, and raised in the first step if there was no C compiler."""
-    kernels = SimpleNamespace(adopt_rounded_=Mock(side_effect=RuntimeError("Failed to find\nC compiler.")))
-    monkeypatch.setitem(sys.modules, "decentral.compression.kernels.casting", kernels)
-    monkeypatch.setitem(sys.modules, "decentral.compression.kernels.passes", Mock())
-    monkeypatch.setitem(sys.modules, "decentral.compression.kernels.resets", Mock())
+    kernels = SimpleNamespace(launch_fixed_kernels=Mock(side_effect=RuntimeError("Failed to find\nC compiler.")))
+    monkeypatch.setitem(sys.modules, "decentral.primitives.kernels.trial", kernels)
     x = SimpleNamespace(is_cuda=True, is_cpu=False, is_meta=False, device=torch.device("meta"))
     with pytest.warns(Notice, match=r"cannot run on meta \(RuntimeError: Failed to find C compiler.\), so a slower"):
         assert not runs_on_kernels(x)
     assert build_compressor("sign", Space(9, torch.float32)).needs_host(x)
-    assert kernels.adopt_rounded_.call_count == 1
+    assert kernels.launch_fixed_kernels.call_count == 1

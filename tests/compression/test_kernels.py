@@ -44,7 +44,7 @@ from tests.compression.fused_operations import (
     run_owner_pass,
 )
 from tests.compression.remainder_checks import check_both_passes
-from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
+from tests.primitives.triton_interpreter import PLACE, interpreter  # noqa: F401
 from tests.support.combinations import for_each
 
 pytestmark = [
@@ -328,7 +328,7 @@ def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPat
 
 
 def test_an_anchor_moves_in_the_parameters_that_were_reset() -> None:
-    from decentral.compression.kernels.resets import copy_flagged_
+    from decentral.primitives.kernels.resets import copy_flagged_
 
     resets = Resets([0, 5, 9, 9, 70_000, 70_003, 70_020], torch.tensor([True, False, True, True, False, True]))
     x = drawn(resets.bounds[-1])

@@ -17,7 +17,7 @@ from decentral.compression.trees.codec import NORM_PADDING, Codec, Operands, Pie
 from decentral.compression.trees.header import view_count
 from decentral.compression.trees.norms import Matrix
 from decentral.topology.trees.routes import Routes
-from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
+from tests.primitives.triton_interpreter import PLACE, interpreter  # noqa: F401
 
 pytestmark = [
     pytest.mark.skipif(find_spec("triton") is None, reason="triton is not installed; pip install triton"),
@@ -172,7 +172,7 @@ def test_offsets_have_64_bits(tmp_path: Path) -> None:
 
 def test_launches_do_not_depend_on_the_number_of_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     launches: list[Any] = []
-    monkeypatch.setattr("decentral.compression.kernels.task_table.launch", lambda *_, **__: launches.append(None))
+    monkeypatch.setattr("decentral.primitives.kernels.task_table.launch", lambda *_, **__: launches.append(None))
     for matrices, expected in ((MATRICES * 20, 4), ([Matrix(0, 1)], 0)):
         routes, _, kernels = build_codecs(matrices, 4)
         operands = Operands(torch.empty(0), *[torch.empty(routes.sizes[1], dtype=torch.uint8)] * 4, 1)

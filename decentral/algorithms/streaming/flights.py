@@ -19,9 +19,9 @@ from decentral.algorithms.streaming.stream_options import StreamMixer
 from decentral.algorithms.streaming.timetable import ScheduledExchange
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.stream_code_table import CODES
-from decentral.compression.triton_trial import runs_on_kernels
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
 from decentral.interface.resets import ResetPhase
+from decentral.primitives.dispatch import runs_on_kernels
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
 """Takes the place of an exchange in which the node has no part, since all nodes must count the same exchanges."""
@@ -130,7 +130,7 @@ class Averaging:
         rounds = range(momentum.rounds.get(part.start, 0), self._peer.round)
         resets = self._peer.resets.find(rounds, ResetPhase.BEFORE_STEP)
         if resets.flags is not None and runs_on_kernels(snapshot):
-            from decentral.compression.kernels.resets import copy_flagged_
+            from decentral.primitives.kernels.resets import copy_flagged_
 
             copy_flagged_(momentum.anchor[part], snapshot, resets.flags, resets.bounds, part.start)
         else:

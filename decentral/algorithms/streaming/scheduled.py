@@ -30,12 +30,12 @@ from decentral.algorithms.streaming.stream_options import StreamMixer
 from decentral.algorithms.streaming.timetable import Stage, Timetable
 from decentral.compression.fusion.fused_pass import decode_message
 from decentral.compression.stream_code_table import CODES, FULL_BITS
-from decentral.compression.triton_trial import prepare_kernels
 from decentral.config.options import Internal
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
+from decentral.primitives.dispatch import prepare_kernels
 from decentral.topology.topology import Topology
 
 FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]

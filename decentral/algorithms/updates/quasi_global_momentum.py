@@ -16,11 +16,11 @@ from torch import Tensor
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
-from decentral.compression.triton_trial import prepare_kernels, runs_on_kernels
 from decentral.interface.algorithm import buffer
 from decentral.interface.effects import PieceWork
 from decentral.interface.optimizer import GradientPart
 from decentral.interface.peer import Peer, order_terms
+from decentral.primitives.dispatch import prepare_kernels, runs_on_kernels
 
 
 @dataclass(slots=True)

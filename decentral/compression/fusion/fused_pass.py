@@ -24,8 +24,8 @@ from decentral.compression.block_levels import BlockLevels
 from decentral.compression.fusion.outline import Operands, Operation, build_outline
 from decentral.compression.fusion.torch_pass import run_by_torch
 from decentral.compression.stream_code_table import CODES
-from decentral.compression.triton_trial import runs_on_kernels
 from decentral.interface.fused import is_fusible
+from decentral.primitives.dispatch import runs_on_kernels
 
 Vector: TypeAlias = Tensor | int
 """An operand of a pass: a tensor `(n,)`, or the number of a temporary, as `create_temporary` returns it."""

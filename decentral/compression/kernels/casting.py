@@ -7,15 +7,15 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
-from decentral.compression.kernels.device_functions import (
+from decentral.compression.random_key import RandomKey
+from decentral.primitives.kernels.device_functions import (
     count_unsendable,
     load_difference,
     magnitude_keys,
     update_target,
 )
-from decentral.compression.kernels.launch import TILE, align, float64_bits, kernel, launch, tl
-from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
-from decentral.compression.random_key import RandomKey
+from decentral.primitives.kernels.launch import TILE, align, float64_bits, kernel, launch, tl
+from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
 
 _FORMATS = {"bf16": (torch.int16, 0x7F80), "fp16": (torch.int16, 0x7C00), "none": (torch.int32, 0x7F800000)}
 """By format: the integer dtype of bit patterns, and the pattern of infinity."""

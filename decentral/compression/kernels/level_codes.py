@@ -5,8 +5,8 @@ address, and is read and written in words of 16 bits. Wider ones would not fit i
 """
 
 import decentral.compression.block_levels as block_levels
-from decentral.compression.kernels.device_functions import divide, magnitude_keys
-from decentral.compression.kernels.launch import kernel, tl
+from decentral.primitives.kernels.device_functions import divide, magnitude_keys
+from decentral.primitives.kernels.launch import kernel, tl
 
 BLOCK = tl.constexpr(block_levels.BLOCK)
 WIDE_BLOCK = tl.constexpr(block_levels.WIDE_BLOCK)

@@ -18,10 +18,10 @@ from torch import Tensor
 
 from decentral.compression.fusion.outline import Operands, Outline, build_outline
 from decentral.compression.fusion.torch_pass import run_by_torch
-from decentral.compression.kernels.launch import kernel, launch, request_kernel, tl
 from decentral.compression.kernels.level_codes import add_decoded, add_differences, write_blocks
-from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.compression.stream_code_table import CODES
+from decentral.primitives.kernels.launch import kernel, launch, request_kernel, tl
+from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
 
 NUMBERS = 1024
 """Numbers that one program processes; a multiple of the length of all blocks."""

@@ -7,7 +7,9 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
-from decentral.compression.kernels.device_functions import (
+from decentral.compression.kernels.sign import has_invalid_scale
+from decentral.compression.random_key import RandomKey, halves
+from decentral.primitives.kernels.device_functions import (
     count_unsendable,
     divide,
     load_difference,
@@ -15,10 +17,8 @@ from decentral.compression.kernels.device_functions import (
     random_bits_16,
     update_target,
 )
-from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl, to_int32
-from decentral.compression.kernels.sign import has_invalid_scale
-from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
-from decentral.compression.random_key import RandomKey, halves
+from decentral.primitives.kernels.launch import TILE, float64_bits, kernel, launch, tl, to_int32
+from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
 
 MAX_BLOCK = TILE
 """Size of the largest block that one program can process."""

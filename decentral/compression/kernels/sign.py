@@ -13,15 +13,15 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
-from decentral.compression.kernels.device_functions import (
+from decentral.compression.random_key import RandomKey
+from decentral.primitives.kernels.device_functions import (
     count_unsendable,
     load_difference,
     magnitude_keys,
     update_target,
 )
-from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
-from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
-from decentral.compression.random_key import RandomKey
+from decentral.primitives.kernels.launch import TILE, float64_bits, kernel, launch, tl
+from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
 
 
 class Parts(NamedTuple):

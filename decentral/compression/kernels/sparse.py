@@ -13,16 +13,16 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import GPUKernels, Parsed
-from decentral.compression.kernels.device_functions import (
+from decentral.compression.random_key import RandomKey
+from decentral.compression.sparse import Part
+from decentral.primitives.kernels.device_functions import (
     add_weighted,
     count_unsendable,
     load_difference,
     magnitude_keys,
 )
-from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
-from decentral.compression.kernels.tiles import load_tile, locate_tile
-from decentral.compression.random_key import RandomKey
-from decentral.compression.sparse import Part
+from decentral.primitives.kernels.launch import TILE, float64_bits, kernel, launch, tl
+from decentral.primitives.kernels.tiles import load_tile, locate_tile
 
 
 class Parts(NamedTuple):

@@ -5,9 +5,9 @@ Each works on `(BLOCKS, 64)` elements. Memory of bfloat16 is passed as int16, an
 
 import decentral.compression.trees.block_codes as block_codes
 import decentral.compression.trees.rotation as rotation
-from decentral.compression.kernels.device_functions import divide, magnitude_keys, square_root
-from decentral.compression.kernels.launch import kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK, HALVINGS, LEAST_SCALE, MOST_SCALE, sum_halves
+from decentral.primitives.kernels.device_functions import divide, magnitude_keys, square_root
+from decentral.primitives.kernels.launch import kernel, tl
 
 BLOCKS = tl.constexpr(16)
 """Blocks that one program processes."""

@@ -11,10 +11,7 @@ import torch
 from torch import Tensor
 
 import decentral.compression.trees.codec as reference
-from decentral.compression.kernels.device_functions import divide
-from decentral.compression.kernels.launch import compile_only, kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK
-from decentral.compression.kernels.task_table import TaskTable, find_task
 from decentral.compression.kernels.tree_blocks import (
     BLOCKS,
     clamp_below,
@@ -38,6 +35,9 @@ from decentral.compression.kernels.tree_norms import (
 )
 from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
 from decentral.compression.trees.codec import Codec, Operands, Piece, Slot
+from decentral.primitives.kernels.device_functions import divide
+from decentral.primitives.kernels.launch import compile_only, kernel, tl
+from decentral.primitives.kernels.task_table import TaskTable, find_task
 
 FEEDBACK = tl.constexpr(reference.FEEDBACK)
 KEPT_RATIO = tl.constexpr(reference.KEPT_RATIO)

@@ -9,11 +9,11 @@ import torch
 from numpy.typing import NDArray
 
 import decentral.compression.trees.norms as reference
-from decentral.compression.kernels.device_functions import divide, magnitude_keys
-from decentral.compression.kernels.launch import kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK
-from decentral.compression.kernels.task_table import TaskTable, find_task
 from decentral.compression.kernels.tree_blocks import BLOCKS, list_offsets, load_floats
+from decentral.primitives.kernels.device_functions import divide, magnitude_keys
+from decentral.primitives.kernels.launch import kernel, tl
+from decentral.primitives.kernels.task_table import TaskTable, find_task
 
 TILE = tl.constexpr(1024)
 NARROW = tl.constexpr(16)

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from decentral.compression.trees.codec import Codec, TorchCodec
-from decentral.compression.triton_trial import can_run_kernels, runs_on_kernels
+from decentral.primitives.dispatch import can_run_kernels, runs_on_kernels
 
 
 def choose_codec(device: torch.device) -> type[Codec]:

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.compression.remainders import adopt_changed_, adopt_step_
-from decentral.compression.triton_trial import prepare_kernels
 from decentral.interface.alignment import allocate_vector
 from decentral.interface.optimizer_state import iterate_state_entries, match_strides
 from decentral.interface.peer import Layout
+from decentral.primitives.dispatch import prepare_kernels
 from decentral.runtime.parameter_views import ParameterViews
 
 

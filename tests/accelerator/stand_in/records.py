@@ -85,7 +85,7 @@ def _read_counter(name: str) -> int:
 
 def skip_triton_kernels() -> None:
     """Let Triton seem to work in this process. Each of its launches counts as one, and computes nothing."""
-    from decentral.compression.kernels import launch
+    from decentral.primitives.kernels import launch
 
     add_launch = ctypes.CDLL(os.environ[LIBRARY_VARIABLE]).stand_in_add_launch
     launch.load_binary = lambda *_: defaultdict(lambda: lambda *_: add_launch())

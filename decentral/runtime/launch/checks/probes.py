@@ -34,7 +34,7 @@ def triton_probe() -> Facts:
     """Compile and run a kernel of Triton on the first GPU; return what keeps it from running, or None."""
     import torch
 
-    from decentral.compression.triton_trial import find_triton_obstacle
+    from decentral.primitives.dispatch import find_triton_obstacle
 
     return {"obstacle": find_triton_obstacle(torch.device("cuda", 0))}
 

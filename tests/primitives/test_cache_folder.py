@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from decentral.compression.kernels import cache_folder
+from decentral.primitives.kernels import cache_folder
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,8 @@
 
 import torch
 
-from decentral.compression.kernels.launch import IS_INTERPRETED, kernel, tl
-from decentral.compression.kernels.tiles import load_tile, store_tile
+from decentral.primitives.kernels.launch import IS_INTERPRETED, kernel, tl
+from decentral.primitives.kernels.tiles import load_tile, store_tile
 
 IS_PTX = tl.constexpr(torch.version.hip is None and not IS_INTERPRETED)
 """Whether kernels are compiled for NVIDIA's GPUs."""

@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from decentral.compression.kernels.binaries import OPTIONS, build_signature, load_binary, request_binary, select_device
+from decentral.primitives.kernels.binaries import OPTIONS, build_signature, load_binary, request_binary, select_device
 
 __all__ = [
     "IS_INTERPRETED",

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from decentral.compression.kernels.launch import kernel, launch, tl
+from decentral.primitives.kernels.launch import kernel, launch, tl
 
 
 class TaskTable:

@@ -4,7 +4,7 @@ No kernel is compiled for a length or an alignment. So each access finds out at 
 begins at a multiple of 16 bytes. Only the others, such as a vector's last tile, go element by element.
 """
 
-from decentral.compression.kernels.launch import kernel, tl
+from decentral.primitives.kernels.launch import kernel, tl
 
 
 @kernel

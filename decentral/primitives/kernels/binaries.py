@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.compression.kernels.cache_folder import use_host_cache
 from decentral.errors import Notice
+from decentral.primitives.kernels.cache_folder import use_host_cache
 
 OPTIONS = {"enable_fp_fusion": False}
 """No fused multiply-adds: products and sums are rounded one by one, as in main memory."""

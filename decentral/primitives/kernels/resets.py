@@ -9,7 +9,7 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-from decentral.compression.kernels.launch import TILE, kernel, launch, tl
+from decentral.primitives.kernels.launch import TILE, kernel, launch, tl
 
 WORKERS = 16
 """Programs that share the numbers of one parameter. Resets are rare, so nearly all programs end at once."""

@@ -1,0 +1,11 @@
+"""The kernels with which a process tries Triton as it starts. So no step waits for them either."""
+
+import torch
+
+from decentral.primitives.kernels.resets import copy_flagged_
+
+
+def launch_fixed_kernels(gpu: torch.device) -> None:
+    """Compile and launch the kernels that no option changes."""
+    vector = torch.zeros(16, dtype=torch.float32, device=gpu)
+    copy_flagged_(vector, vector, torch.ones(1, dtype=torch.bool, device=gpu), (0, len(vector)), 0)
