@@ -20,7 +20,7 @@ This is variant `paper`. The authors' code has three files that differ from it a
 the optimizer, g has no weight decay, and x_j is multiplied by 1 - eta weight_decay before its step.
 
 In `paper`, mhat determines the step, and the step is scaled to length 1 and added to mhat. So mhat does not decay, and
-outweighs gradients of a norm near 1 or less. That variant may hardly learn, and a notice recommends `sum`.
+outweighs gradients of a norm near 1 or less. That variant may hardly learn, so the default is `sum`.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 2.
 """
@@ -52,7 +52,7 @@ class QuasiGlobalAdam(GossipWithAnyTiming):
     """Decay of the second moment."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
     """Added to the square root of the second moment."""
-    variant: Variant = "paper"
+    variant: Variant = "sum"
     """Which recursion to run. `paper`: Algorithm 2, in which the gradient enters the first moment with weight
     1 - beta1. `sum`: it enters with weight 1, as in the authors' decentralized_qg_adam.py. `normalized-columns`: like
     `paper`, but the gradient of each output channel, or column of a matrix, is first divided by its norm, as in their
@@ -64,11 +64,4 @@ class QuasiGlobalAdam(GossipWithAnyTiming):
         return self.variant.startswith("normalized")
 
     def check_optimizer(self, name: str) -> str:
-        taken = check_settings(self, name, (torch.optim.Adam, torch.optim.AdamW), read_adam_options)
-        if self.variant != "paper":
-            return taken
-        advice = (
-            f"{name} with `variant: paper`, the default, may hardly learn, since its momentum is driven by its own "
-            "steps and outweighs the gradient; set `variant: sum`, and 0.3 times the learning rate that suits Adam"
-        )
-        return f"{taken}. {advice}" if taken else advice
+        return check_settings(self, name, (torch.optim.Adam, torch.optim.AdamW), read_adam_options)

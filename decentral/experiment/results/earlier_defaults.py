@@ -36,4 +36,5 @@ def _change_entry(entry: Method) -> Method:
 
 
 def _set_earlier_defaults(section: Algorithm) -> Algorithm:
-    return section.model_copy(update=list_earlier_defaults(section.model_dump()))
+    earlier = list_earlier_defaults(section.model_dump())
+    return section.model_copy(update={key: earlier[key] for key in earlier.keys() - section.model_fields_set})

@@ -60,7 +60,7 @@ def test_quasi_global_adam_with_adamw() -> None:
         x, first, second = new, beta1 * first + (1 - beta1) * change, beta2 * second + (1 - beta2) * change**2
     options = {"lr": LR, "betas": (beta1, beta2), "eps": epsilon, "weight_decay": decay}
     local = TorchOptimizerFactory(torch.optim.AdamW, options)
-    assert train(QuasiGlobalAdam(local=local)) == pytest.approx(x, abs=1e-10)
+    assert train(QuasiGlobalAdam(local=local, variant="paper")) == pytest.approx(x, abs=1e-10)
 
 
 def walk(slope: Any, rounds: int, **options: Any) -> tuple[list[tuple[int, Matrix]], Matrix]:

@@ -91,3 +91,11 @@ def test_a_digest_describes_earlier_defaults_as_the_release_did() -> None:
     texts = [spell_as_earlier(repr(section), section.model_dump()) for section in sections]
     assert texts[0] == released
     assert len(set(texts)) == len(sections)
+
+
+def test_a_released_run_of_qg_dadam_keeps_the_papers_variant(tmp_path: Path) -> None:
+    released = RELEASED.parent / "4489214"
+    run = Path(shutil.copytree(released / "run-qg-dadam", tmp_path / "run"))
+    file = str(released / "qg-dadam.yaml")
+    assert decentral.simulate(file, resume=run, rounds=41).settings["algorithm"]["variant"] == "paper"
+    assert decentral.simulate(file, out=tmp_path / "new", rounds=1).settings["algorithm"]["variant"] == "sum"

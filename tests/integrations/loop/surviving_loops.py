@@ -18,8 +18,6 @@ from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.registry_script import REFUSALS
 
 SURVIVING = [name for name in METHODS if name not in {"ddp", *REFUSALS} and class_of(name).survives]
-SETTINGS = {"qg-dadam": {"algorithm": {"name": "qg-dadam", "variant": "sum"}}}
-"""The paper's variant circles around the optimum of this problem, also without a failure."""
 EPOCH, KILLED = 10, 1
 
 
@@ -57,7 +55,7 @@ def run_script(
     model = nn.Linear(6, 1)
     model.bias.requires_grad_(False).uniform_(-0.01, 0.01, generator=generator)
     model.to(device)
-    arguments = build_wrap_arguments(name, **SETTINGS.get(name, {}))
+    arguments = build_wrap_arguments(name)
     _, optimizer = session.wrap(model, torch.optim.SGD([model.weight], 0.03), **arguments)
     wrapped, counter, steps, losses = session.find_wrapped(model), Counter(), [], []
     scheduler = ExponentialLR(optimizer, 0.999)

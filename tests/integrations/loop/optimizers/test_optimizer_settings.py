@@ -1,6 +1,5 @@
 """Quasi-global methods take their options from the user's optimizer, in experiments and in `wrap`."""
 
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -71,35 +70,18 @@ def test_adam_sets_the_decays_and_epsilon(train: Train) -> None:
     assert torch.equal(by_adamw, train(ADAM, "Adam", options | {"decoupled_weight_decay": True}))
 
 
-@pytest.mark.diagonal
-@both_ways
-@pytest.mark.parametrize("kind", ["AdamW", "SGD"])
-def test_the_papers_adam_names_the_variant_that_learns(train: Train, kind: str) -> None:
-    """Ranks that are threads share their warnings, so another one that builds its graph may respell the option."""
-    with pytest.warns(Notice, match=r"may hardly learn.*set .*variant\W+sum\b.* 0\.3 times the learning rate"):
-        train(ADAM, kind, {})
-
-
-def test_the_advised_adam_learns_where_the_papers_does_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """With an ordinary recipe for AdamW, the loss stayed near that of chance, here 2.3, and nothing said why."""
+def test_the_default_adam_learns_where_the_papers_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With an ordinary recipe for AdamW, the paper's variant stays near the loss of chance, here 2.3."""
     monkeypatch.chdir(tmp_path)
-    warnings.simplefilter("always", Notice)
 
-    def train(variant: str, lr: float) -> tuple[float, bool]:
+    def train(lr: float, **options: str) -> float:
         task = {"data": "digits", "model": {"name": "mlp", "hidden": [32]}, "batch_size": 16, "max_grad_norm": 1.0}
         run = {"nodes": 2, "topology": "ring", "rounds": 100, "evaluate_every": 100, "diagnostics": []}
         optimizer = {"name": "adamw", "lr": lr, "betas": [0.9, 0.95]}
-        result = decentral.simulate(task | run, optimizer=optimizer, algorithm=ADAM | {"variant": variant})
-        return result.curves["test_loss"][-1], "hardly learn" in capsys.readouterr().err
+        return decentral.simulate(task | run, optimizer=optimizer, algorithm=ADAM | options).curves["test_loss"][-1]
 
-    loss, is_warned = train("paper", 0.01)
-    assert loss > 2
-    assert is_warned
-    loss, is_warned = train("sum", 0.003)
-    assert loss < 0.4
-    assert not is_warned
+    assert train(0.01, variant="paper") > 2
+    assert train(0.003) < 0.4
 
 
 @both_ways
