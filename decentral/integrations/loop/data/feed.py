@@ -90,10 +90,15 @@ class Feed:
         if isinstance(getattr(loader, "sampler", None), DividedSampler) and getattr(loader, "batch_size", None):
             raise ConfigError("found an EpochSampler as `sampler`; write DataLoader(data, batch_sampler=sampler)")
         samplers = getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None)
+        splits = [sampler for sampler in samplers if isinstance(sampler, DistributedSampler)]
+        if self._world.transport.vacant and any(split.num_replicas >= self._world.size for split in splits):
+            raise ConfigError(
+                "found a DistributedSampler in a job with empty slots, on whose samples no node would train; write "
+                "DataLoader(data, batch_sampler=decentral.EpochSampler(data, batch_size))"
+            )
         self._sampler = next((sampler for sampler in samplers if isinstance(sampler, DividedSampler)), None)
         self._loader = loader
-        is_shuffled_split = any(isinstance(sampler, DistributedSampler) and sampler.shuffle for sampler in samplers)
-        self._node.peer.has_same_data = self._sampler is not None or is_shuffled_split
+        self._node.peer.has_same_data = self._sampler is not None or any(split.shuffle for split in splits)
         own = self.position.own
         if self._batches is not None or (self._batch_count and own.used):
             self.move_to(own.epoch, own.used_count, own.used, self._batch_count)
