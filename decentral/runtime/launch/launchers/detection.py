@@ -9,11 +9,11 @@ other launcher which gives this process the same rank.
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.launchers import slurm
+from decentral.runtime.transport.tcp.addresses import Address, is_loopback
 
 Environment = Mapping[str, str]
 RETURNS = "DECENTRAL_RETURNS"
@@ -58,13 +58,12 @@ class LaunchedRank:
         Raises:
             MissingEnvironmentError: the launcher sets no host.
         """
-        if self.master is None:
+        if self.master is None or self.port is None:
             raise MissingEnvironmentError(
                 f"{self.launcher} sets no rendezvous address; set MASTER_ADDR and MASTER_PORT on every rank (mpirun -x "
                 "MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 ...)"
             )
-        host = f"[{self.master}]" if isinstance(_parse_address(self.master), IPv6Address) else self.master
-        return f"tcp://{host}:{self.port}"
+        return f"tcp://{Address(self.master.strip('[]'), self.port)}"
 
 
 class _Names(NamedTuple):
@@ -204,7 +203,7 @@ def _read_variables(names: _Names, environment: Environment) -> LaunchedRank:
         rank,
         size,
         master,
-        one_machine=local_size == size or (master is not None and _is_loopback(master)),
+        one_machine=local_size == size or (master is not None and is_loopback(master)),
         port=port,
         local_rank=local_rank,
         local_size=local_size,
@@ -295,24 +294,12 @@ def _read_srun(environment: Environment) -> LaunchedRank | None:
         rank,
         size,
         master,
-        one_machine=len(hosts) == 1 or _is_loopback(master),
+        one_machine=len(hosts) == 1 or is_loopback(master),
         port=slurm.port(environment) if port is None else _parse_port(port),
         local_rank=_read_integer("SLURM_LOCALID" if "SLURM_LOCALID" in environment else "LOCAL_RANK", environment),
         local_size=slurm.read_local_size(environment, hosts),
         mpi="PMI_RANK" in environment or "PMIX_RANK" in environment,
     )
-
-
-def _parse_address(host: str) -> IPv4Address | IPv6Address | None:
-    try:
-        return ip_address(host)
-    except ValueError:
-        return None
-
-
-def _is_loopback(host: str) -> bool:
-    address = _parse_address(host)
-    return host == "localhost" or (address is not None and address.is_loopback)
 
 
 def describe_variables(environment: Environment = os.environ) -> Iterator[str]:

@@ -1,10 +1,7 @@
 """Network interfaces of this host: their addresses, and which of them lead to other hosts."""
 
-import fcntl
 import socket
-import struct
-from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -12,9 +9,6 @@ from typing import NamedTuple
 
 from decentral.errors import MissingEnvironmentError
 
-_GET_ADDRESSES = 0x8912  # SIOCGIFCONF
-_ENTRY_BYTES = 40  # of struct ifreq
-_MAX_ENTRIES = 1024
 _ANY_PORT = 9  # looking up a name or a route needs a port, but nothing is sent to it
 _DEVICES = Path("/sys/class/net")
 
@@ -59,36 +53,21 @@ def resolve_host(host: str) -> list[str]:
 
 
 def list_addresses() -> list[tuple[str, str]]:
-    """Return `(interface, address)` for each address of this host, except loopback and link-local addresses.
+    """Return `(interface, address)` for each address of this host, except loopback and link-local ones; IPv4 first."""
+    import psutil  # the command line imports this module, and should start fast
 
-    The list is empty on systems other than Linux.
-    """
     try:
-        entries = [*_list_ipv4_addresses(), *_list_ipv6_addresses()]
-    except OSError:
+        interfaces = psutil.net_if_addrs()
+    except OSError:  # as in a service that may not open netlink sockets
         return []
-    parsed = ((name, ip_address(address)) for name, address in entries)
+    parsed = (
+        (label.partition(":")[0], ip_address(entry.address))  # a secondary address has a label such as `eth0:1`
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for label, entries in interfaces.items()
+        for entry in entries
+        if entry.family == family
+    )
     return [(name, str(address)) for name, address in parsed if not (address.is_loopback or address.is_link_local)]
-
-
-def _list_ipv4_addresses() -> Iterable[tuple[str, str]]:
-    buffer = array("B", bytes(_ENTRY_BYTES * _MAX_ENTRIES))
-    request = struct.pack("iL", len(buffer), buffer.buffer_info()[0])
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        (size,) = struct.unpack_from("i", fcntl.ioctl(probe.fileno(), _GET_ADDRESSES, request))
-    for start in range(0, size, _ENTRY_BYTES):
-        entry = buffer[start : start + _ENTRY_BYTES].tobytes()
-        label = entry[:16].split(b"\0", 1)[0].decode()  # such as `eth0`, or `eth0:1` for a secondary address
-        yield label.partition(":")[0], socket.inet_ntoa(entry[20:24])
-
-
-def _list_ipv6_addresses() -> Iterable[tuple[str, str]]:
-    table = Path("/proc/net/if_inet6")
-    if not table.exists():
-        return
-    for line in table.read_text(encoding="ascii").splitlines():
-        digits, *_, name = line.split()
-        yield name, str(ip_address(bytes.fromhex(digits)))
 
 
 def check_interface(interface: str) -> None:

@@ -6,11 +6,14 @@ An endpoint is a process's listening TCP port with its TLS sessions; see `endpoi
 
 import errno
 import os
+import re
 import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.transport.forks import close_in_forks
@@ -22,6 +25,7 @@ ADDRESS_VARIABLE = "DECENTRAL_ADDRESS"
 """Variable with `HOST` or `HOST:PORT`, which other hosts dial in place of this host's own addresses."""
 LOOPBACK = "127.0.0.1"
 _MOST_ADDRESSES = 6
+_HOST_AND_PORT = re.compile(r"[\w.%:\[\]-]+(?<!:)")  # and no other part of a URL
 _PORTS = range(1, 1 << 16)
 
 
@@ -37,16 +41,17 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "Address | None":
         """Read `HOST:PORT`, `[IPV6]:PORT` or a host alone, whose port is then 0; return None for anything else."""
-        host = text.strip()
-        port = ""
-        if host.count(":") == 1 or "]:" in host:
-            host, _, port = host.rpartition(":")
-            if _parse_port(port) is None:
-                return None
-        host = host.removeprefix("[").removesuffix("]")
-        if not host or not all(character.isalnum() or character in ".-_:%" for character in host):
+        text = text.strip()
+        with suppress(ValueError):
+            return cls(str(ip_address(text)), 0)  # a URL has no IPv6 address without brackets
+        try:
+            url = urlsplit(f"//{text}")
+            host, port = url.hostname, url.port
+        except ValueError:
             return None
-        return cls(host, int(port or 0))
+        if not host or port == 0 or not _HOST_AND_PORT.fullmatch(text):
+            return None
+        return cls(host, port or 0)
 
 
 def _parse_port(text: str) -> int | None:

@@ -18,6 +18,8 @@ def test_addresses_are_read_as_people_write_them() -> None:
     }
     assert {text: Address.parse(text) for text in right} == right
     assert [*map(Address.parse, ["", ":80", "host:", "host:0", "host:70000", "tcp://host:80", "a b"])] == [None] * 7
+    assert [*map(Address.parse, ["me@host:80", "host:80/job", "host:+80", "[host]:80", "1:2:3"])] == [None] * 5
+    assert Address.parse("[fe80::1%eth0]") == Address.parse("fe80::1%eth0") == ("fe80::1%eth0", 0)
     assert str(Address("2001:db8::1", 5)) == "[2001:db8::1]:5"
 
 
