@@ -341,8 +341,18 @@ def test_loops_and_experiments_touch_no_store() -> None:
 
 
 FORBIDDEN_MODULES = {"pickle", "cPickle", "_pickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
+RESTRICTED_UNPICKLER = ("decentral.data.readers.pickled_arrays", "pickle")  # for CIFAR; it builds only arrays
 FORBIDDEN_CALLS = {"eval", "exec", "compile", "__import__"}
-FORBIDDEN_METHODS = {"yaml.load", "yaml.unsafe_load", "yaml.full_load", "torch.load", "torch.save", "os.system"}
+FORBIDDEN_METHODS = {
+    "pickle.load",
+    "pickle.loads",
+    "yaml.load",
+    "yaml.unsafe_load",
+    "yaml.full_load",
+    "torch.load",
+    "torch.save",
+    "os.system",
+}
 OBJECT_COLLECTIVES = (
     "all_gather_object",
     "broadcast_object_list",
@@ -403,6 +413,7 @@ def test_no_foreign_byte_becomes_code() -> None:
     found = [(name, line, what) for name, module in MODULES.items() for line, what in module.findings.offenses]
     executed = [(name, what) for name, _, what in found if name in MAY_EXECUTE_USER_FILES]
     assert executed == [(name, "exec_module") for name in MAY_EXECUTE_USER_FILES]
+    found = [(name, line, what) for name, line, what in found if (name, what) != RESTRICTED_UNPICKLER]
     assert not [f"{name}:{line}: {what}" for name, line, what in found if name not in MAY_EXECUTE_USER_FILES]
 
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
+from decentral.data.readers.pickled_arrays import read_pickled_data
 from decentral.errors import Notice
 from tests.data.cifar_files import BATCHES, NAMES, records, write_binary
 from tests.data.files import fault, load
@@ -58,6 +59,23 @@ def test_pickles_of_every_protocol_are_read(tmp_path, protocol, convert):
     check(read_cifar(tmp_path, CIFAR10))
 
 
+def test_pickles_of_python_2_have_their_bytes_in_strings():
+    """The data set's own files are such."""
+    content = (
+        b"\x80\x02}U\x04datacnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nK\x00\x85U\x01b\x87R(K\x01K\x03\x85"
+        b"cnumpy\ndtype\nU\x02u1K\x00K\x01\x87R(K\x03U\x01|NNNJ\xff\xff\xff\xffJ\xff\xff\xff\xffK\x00tb"
+        b"\x89U\x03\x00\x80\xfftbs."
+    )
+    assert read_pickled_data(content)["data"].tolist() == [0, 128, 255]
+
+
+@for_each_row("protocol", range(6))
+def test_a_pickled_array_keeps_its_byte_order_and_layout(protocol):
+    array = np.asfortranarray(np.arange(6, dtype=">i4").reshape(2, 3))
+    read = read_pickled_data(pickle.dumps([array, np.float32(0.5), b""], protocol))
+    assert [read[0].tolist(), *read[1:]] == [array.tolist(), 0.5, b""]
+
+
 @for_each_row("name", ["cifar-10-python.tar.gz", "cifar-10-python.tar", "cifar-10-binary.tar.gz"])
 def test_archives_are_read(tmp_path, name):
     write, folder = (
@@ -99,9 +117,14 @@ def check_fault(path, content, message):
     ("content", "message"),
     [
         (None, "no such file; expected all of data_batch_1, data_batch_2"),
-        (b"", "pickle exhausted before seeing STOP"),
+        (b"", "it is damaged (EOFError"),
         (pickle.dumps(Malicious()), "names builtins print, which is neither plain data nor an array, and was not run"),
         (pickle.dumps({"data": np.array([Malicious()])}), "which is not a numeric type"),
+        (b"cnumpy\nndarray\n(I1\nVO\ntR.", "it is damaged (TypeError"),  # would be an array of objects
+        (
+            pickle.dumps(np.zeros(7, np.uint8), 2).replace(b"K\x07\x85", b"J\0\0\0\x7f\x85"),
+            "size does not match",
+        ),
         (pickle.dumps([1]), "holds a list; expected a mapping"),
         (pickle.dumps({"data": np.zeros((2, 9), np.uint8), "labels": [1, 2]}), "found no images of 3,072 bytes"),
         (pickle.dumps({"data": np.zeros((1, 3072), np.uint8)}), "found no list of labels"),

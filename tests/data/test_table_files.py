@@ -238,7 +238,7 @@ def test_arrays_may_have_a_class_for_each_pixel(tmp_path, ignored):
 @for_each_row(
     ("arrays", "message"),
     [
-        ({"X": GREY, "y": np.array([{}] * 20)}, "y holds Python objects, which are pickled and could run code"),
+        ({"X": GREY, "y": np.array([{}] * 20)}, "y is damaged or holds Python objects, which are pickled"),
         ({"X": GREY, "y": CLASSES[:3]}, "X has 20 samples and y 3; they must be equally many"),
         ({"arr_0": GREY, "arr_1": CLASSES}, "found arr_0, arr_1; expected x_train, y_train"),
     ],

@@ -4,13 +4,11 @@ import re
 import zipfile
 import zlib
 from collections.abc import Mapping
-from math import prod
 from pathlib import Path
 
 import numpy as np
-from numpy.lib import format as npy
 
-from decentral.data.data_files import check_size, read_up_to, unreadable_error
+from decentral.data.data_files import check_size, unreadable_error
 from decentral.data.table import Array, Table
 from decentral.errors import ConfigError
 
@@ -79,23 +77,19 @@ def _read_pair(path: Path, inputs: str, targets: str, notes: tuple[str, ...] = (
 
 
 def _read_array(path: Path, name: str) -> Array:
-    """Read one array, and check the number of its bytes before allocating an array of its size."""
     try:
-        with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as file:
-            version = npy.read_magic(file)
-            read_header = npy.read_array_header_1_0 if version == (1, 0) else npy.read_array_header_2_0
-            shape, by_columns, dtype = read_header(file)
-            if dtype.hasobject:
-                raise ConfigError(
-                    f"{path}: {name} holds Python objects, which are pickled and could run code; save it as numbers or "
-                    f"text, such as np.array(list({name}))"
-                )
-            content = read_up_to(file, prod(shape) * dtype.itemsize + 1)
-    except (zipfile.BadZipFile, OSError, EOFError, ValueError, zlib.error) as error:
+        with np.load(path) as archive:  # which refuses pickles
+            array: Array = archive[name]
+    except (zipfile.BadZipFile, OSError, EOFError, zlib.error) as error:
         raise unreadable_error(path, error) from error
-    if dtype.kind not in "biufU" or not shape or not shape[0]:
-        raise ConfigError(f"{path}: {name} has shape {shape} and type {dtype}; expected numbers for each sample")
-    if len(content) != prod(shape) * dtype.itemsize:
-        raise ConfigError(f"{path}: {name} of shape {shape} is not complete; save the file again")
-    array = np.frombuffer(content, dtype).reshape(shape, order="F" if by_columns else "C")
-    return array.astype(dtype.newbyteorder("="), copy=False)
+    except ValueError as error:
+        raise ConfigError(
+            f"{path}: {name} is damaged or holds Python objects, which are pickled and could run code; save it as "
+            f"numbers or text, such as np.array(list({name}))"
+        ) from error
+    except MemoryError as error:  # the file's size is checked, so its header may be wrong
+        raise ConfigError(f"{path}: {name} is damaged, or does not fit in memory ({error})") from None
+    if array.dtype.kind not in "biufU" or not array.shape or not len(array):
+        problem = f"{name} has shape {array.shape} and type {array.dtype}"
+        raise ConfigError(f"{path}: {problem}; expected numbers for each sample")
+    return array.astype(array.dtype.newbyteorder("="), copy=False)

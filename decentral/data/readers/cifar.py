@@ -199,7 +199,7 @@ def _unpickle_batch(content: bytes, path: Path, kind: CifarSet) -> tuple[Bytes, 
     numbers = np.array(labels if isinstance(labels, list | np.ndarray) else ())
     if numbers.ndim != 1 or numbers.dtype.kind not in "iu":
         raise ConfigError(f"{path}: found no list of {kind.label_key} in it; expected a batch of {kind.title}")
-    return pixels.reshape(-1, PIXELS), numbers
+    return np.asarray(pixels).reshape(-1, PIXELS), numbers
 
 
 def _unpickle(content: bytes, path: Path) -> Mapping[str, Any]:
