@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from decentral.cli.options import AsJson, File, Force, Overrides, Simulated, Tune, Vary, add_override, add_swept_keys
+from decentral.config.text_encoding import decode
 from decentral.errors import ConfigError, Notice
 
 With = Annotated[
@@ -179,7 +180,7 @@ def launch(
     job = Job(
         name=experiment.name,
         file=f"{experiment.name}.yaml" if carried else named,
-        text=source.read_text(encoding="utf-8"),
+        text=decode(source.read_bytes(), "replace").replace("\r\n", "\n").replace("\r", "\n"),
         overrides=tuple(overrides),
         nodes=total,
         ranks_per_node=node_ranks,

@@ -24,15 +24,10 @@ def _note_file(file: Path) -> Path:
 
 def _note_encoding(file: Path) -> None:
     """Print a notice if a text in an experiment file depends on a guess of its encoding."""
-    try:
-        file.read_text(encoding="utf-8")
-    except UnicodeDecodeError:
-        from decentral.config.document import describe_guessed_text
+    from decentral.config.document import describe_guessed_text
 
-        if (note := describe_guessed_text(file)) is not None:
-            warnings.warn(note, Notice, 2)
-    except OSError:  # a shipped experiment, or an error that loading the file reports
-        pass
+    if (note := describe_guessed_text(file)) is not None:
+        warnings.warn(note, Notice, 2)
 
 
 def _note_namesake(file: Path) -> None:

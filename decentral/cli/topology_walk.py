@@ -11,6 +11,7 @@ from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Force, GraphName, Kernel
 from decentral.cli.topology import load_topology
 from decentral.cli.topology_gallery import PICTURE_SUFFIXES, Nodes, check_output, write_file
+from decentral.config.text_encoding import NoTextError, decode
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -108,8 +109,12 @@ def _read_target(path: Path) -> list[float]:
         raise ConfigError(f"--target {path}: no such file; required: uniform, degree, or a file of one number per node")
     with path.open("rb") as file:
         content = file.read(MAX_TARGET_BYTES + 1)
+    try:
+        lines = decode(content[:MAX_TARGET_BYTES], "replace").splitlines()
+    except NoTextError as error:
+        raise ConfigError(f"{path}: {error}; required: one number per node") from error
     numbers: list[float] = []
-    for number, line in enumerate(content[:MAX_TARGET_BYTES].decode("utf-8", "replace").splitlines(), start=1):
+    for number, line in enumerate(lines, start=1):
         text = line.partition("#")[0].strip()
         try:
             numbers += [float(text)] if text else []

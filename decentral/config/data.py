@@ -1,11 +1,10 @@
 """The sections `data:` and `augment:`."""
 
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Discriminator, Field, PrivateAttr, SerializerFunctionWrapHandler, Tag, model_serializer
+from pydantic import Discriminator, Field, SerializerFunctionWrapHandler, Tag, model_serializer
 
 from decentral.config.section import DATA_FOLDER, OWN_CODE, TABLE_FILE, NameShorthand, OwnCode, Section, get_tag
 
@@ -93,11 +92,7 @@ class CIFAR100(Images):
 
 
 class Columns(Section):
-    """Data that may have columns.
-
-    A run that records no key `missing` here was begun before that key, and keeps the rules by which its table was
-    read. It goes on recording none.
-    """
+    """Data that may have columns."""
 
     context: int | None = Field(None, ge=2, le=1 << 20)
     """Tokens per sample. With this key, the file or folder is read as text for a language model. The models gru and
@@ -107,24 +102,11 @@ class Columns(Section):
     spellings: Literal["merge", "keep"] | None = None
     """How to handle classes or categories that differ only in case, spaces or a final period, such as Yes and yes.
     They are an error by default. merge: they are one value. keep: they are different values."""
-    _is_earlier: bool = PrivateAttr(default=False)
-
-    @property
-    def is_earlier(self) -> bool:
-        """Whether the table is read by the rules of `data.earlier_tables`."""
-        return self._is_earlier
-
-    def follow_record(self, recorded: Mapping[str, Any]) -> Self:
-        """Return a copy with the rules of the run that recorded its section `data` so."""
-        section = self.model_copy()
-        section._is_earlier = "missing" not in recorded
-        return section
 
     @model_serializer(mode="wrap")
     def _record(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         # A stored run records the keys of its release, so that a resumed run has the settings of its checkpoint.
-        later_keys = ["missing"] if self._is_earlier else []
-        later_keys += ["include", "spellings", "decimal"] if self.predates_checks else []
+        later_keys = ["include", "spellings", "decimal"] if self.predates_checks else []
         return {key: value for key, value in serialize(self).items() if key not in later_keys}
 
 

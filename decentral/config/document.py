@@ -12,7 +12,7 @@ from typing import Any
 from decentral.config import KeyPath
 from decentral.config.networks import expand_network
 from decentral.config.refusals import RefusedMethodsError
-from decentral.config.text_encoding import LEGACY, find_encoding
+from decentral.config.text_encoding import NoTextError, read_text
 from decentral.config.values import MAX_DEPTH, Position, RefusedError, format_value, one_line
 from decentral.errors import ConfigError
 
@@ -132,10 +132,10 @@ class Document:
 def describe_guessed_text(path: Path) -> str | None:
     """Describe a text in an experiment file that depends on a guess of the file's encoding; None if there is none."""
     try:
-        if find_encoding(_read_bytes(path)) != LEGACY:
+        if not read_text(_read_bytes(path), errors="replace").is_guess:
             return None
         guessed = next((text for text in _list_texts(Document.read(path).tree) if not text.isascii()), None)
-    except (RefusedError, ConfigError):  # which loading the file reports
+    except (RefusedError, ConfigError, NoTextError):  # which loading the file reports
         return None
     return (
         None if guessed is None else f"{path} is not in UTF-8, so {format_value(guessed)} is a guess; save it as UTF-8"

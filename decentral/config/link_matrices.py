@@ -28,7 +28,7 @@ from decentral.config.link_tables.quantities import (
 )
 from decentral.config.link_tables.sheets import read_sheet
 from decentral.config.matrix_source import Cell, Matrix, MatrixSource
-from decentral.config.text_encoding import SPACES, decode
+from decentral.config.text_encoding import SPACES, NoTextError, decode
 from decentral.errors import ConfigError, Notice
 
 __all__ = [
@@ -64,7 +64,7 @@ def read_matrix(
             values = _parse_links(_read_lists(source, nodes), quantity, 1.0, None, None)
     except OSError as error:
         raise ConfigError(f"{source}: cannot be read ({error.strerror}); give a CSV file with a matrix") from error
-    except UnicodeDecodeError as error:
+    except NoTextError as error:
         raise ConfigError(f"{source}: found no text table; save it as CSV") from error
     except csv.Error as error:
         raise ConfigError(f"{source}: found no text table ({error}); save it as CSV") from error

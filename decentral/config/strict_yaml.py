@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from decentral.config import KeyPath
-from decentral.config.text_encoding import SPACES, decode, remove_invisible
+from decentral.config.text_encoding import SPACES, NoTextError, decode, remove_invisible
 from decentral.config.values import MAX_DEPTH, Position, RefusedError, Unquoted, format_value, one_line
 
 MAX_BYTES = 1_000_000
@@ -32,8 +32,8 @@ def decode_text(data: bytes) -> str:
         raise RefusedError(f"the file has more than {MAX_BYTES:,} bytes; required: an experiment file, not data")
     try:
         return decode(data, errors="replace")
-    except UnicodeError as error:
-        raise RefusedError(f"the file is not text ({error}); save it as UTF-8") from error
+    except NoTextError as error:
+        raise RefusedError(f"the file {error}; save it as UTF-8") from error
 
 
 def parse_yaml(text: str) -> tuple[Any, dict[KeyPath, Position]]:

@@ -67,5 +67,5 @@ def _split_by_spaces(lines: Sequence[str]) -> Iterator[Row]:
 
 
 def _split(content: bytes, separator: str) -> Iterator[Row]:
-    for number, fields in split_rows(content, separator, strict=True):
+    for number, fields in split_rows(content, separator):
         yield Row(f"line {number}", fields)

@@ -1,6 +1,7 @@
-"""Find the layout of a table from its first lines: the separator, titles above the header, and the header.
+"""The one way from text to a table: `split_table` gives its cells, and `find_layout` its titles and its header.
 
-A header may begin with `#`, or lack the name of the row names.
+CleverCSV finds the separator, and `csv` splits the lines. `tests/config/test_text_layout.py` has the ordinary files
+that libraries misread, for which the other rules are here.
 """
 
 import csv
@@ -8,15 +9,26 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from io import BytesIO, TextIOWrapper
-from itertools import islice
+from itertools import chain, islice
+from operator import length_hint
 from typing import NamedTuple
 
+from decentral.config.text_encoding import QUOTES, SPACES
 from decentral.config.text_spellings import MISSING, is_number, is_word
 
 SEPARATORS = ("\t", ";", "|", ",")
 
+FIND = ""
+"""In place of a separator that the text is to show."""
+
 SAMPLE_ROWS = 200
 """Number of rows from which the layout of a table is found."""
+
+_SAMPLE_LINES, _SAMPLE_CHARACTERS = 50, 20_000  # CleverCSV takes a second for 100 kB
+_COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A|[A-Z/0]+[!?]))""")  # not Excel's #N/A, #DIV/0! or #NAME?
+_QUOTED = re.compile(r'(?<![^\s;|,])"(?:[^"]|"")*"(?![^\s;|,])')
+_HAS_FIELDS = re.compile(r"[\t;|]| [^ ]+ ")  # one space is not enough: `Player 1,55`
+_TRAILING_COMMENT = re.compile(rb"#(?![Nn]/[Aa]).*")
 
 
 class Row(NamedTuple):
@@ -25,34 +37,63 @@ class Row(NamedTuple):
     line: int
     fields: list[str]
 
+    @property
+    def where(self) -> str:
+        """Its position, for messages."""
+        return f"line {self.line}"
+
+
+class Cells(NamedTuple):
+    """A text that is split into fields; its rows are not empty, but may differ in length."""
+
+    separator: str | None  # None for blanks
+    rows: list[Row]
+    comments: list[str]
+    content: bytes  # the text in UTF-8, with empty lines in place of comments and of `sep=;`
+
 
 class Layout(NamedTuple):
-    """The layout of a table."""
+    """The layout of a table whose rows are equally long."""
 
-    separator: str | None  # None for spaces
     names: list[str] | None  # None without a header
     width: int
     first: int  # number of rows above the first sample
 
 
+def split_table(
+    text: str | bytes, *, separator: str | None = FIND, has_comments: bool = False, limit: int | None = None
+) -> Cells:
+    """Split a text into rows of fields, without blanks or quotation marks around them.
+
+    Args:
+        text: bytes are in UTF-8.
+        separator: None for blanks. A first line such as Excel's `sep=;` overrides it.
+        has_comments: whether the table is one that people type. Lines that begin with # or % are then comments, as is
+            what follows # between blanks, and typographic quotation marks and spaces are plain ones.
+        limit: the largest number of rows to split.
+
+    Raises:
+        csv.Error: a quotation mark is never closed.
+    """
+    content = text.encode() if isinstance(text, str) else text
+    comments = []
+    if has_comments:
+        lines = content.decode().translate(SPACES | QUOTES).splitlines()
+        comments = [line.strip().lstrip("#% ") for line in lines if _COMMENT.match(line)]
+        content = "".join("\n" if _COMMENT.match(line) else f"{line}\n" for line in lines).encode()
+    content, declared = take_declared_separator(content)
+    separator = declared or separator
+    uncommented = _TRAILING_COMMENT.sub(b"", content) if has_comments else content
+    if separator == FIND:
+        separator = find_separator(uncommented)
+    if separator is None:
+        content = uncommented
+    return Cells(separator, list(islice(split_rows(content, separator), limit)), comments, content)
+
+
 def read_lines(content: bytes) -> Iterator[str]:
     """Yield the lines of a text in UTF-8 with their ends, of any kind."""
     return TextIOWrapper(BytesIO(content), "utf-8", newline="")
-
-
-def split_rows(content: bytes, separator: str | None, *, strict: bool = False) -> Iterator[Row]:
-    """Yield the rows that are not empty; with `strict`, raise csv.Error for a quotation mark that is never closed."""
-    if separator is None:
-        for number, line in enumerate(read_lines(content), start=1):
-            if fields := line.split():
-                quoted = '"' in line  # as R writes text
-                yield Row(number, next(csv.reader([" ".join(fields)], delimiter=" ")) if quoted else fields)
-        return
-    reader = csv.reader(read_lines(content), delimiter=separator, skipinitialspace=True, strict=strict)
-    for fields in reader:
-        stripped = [field.strip() for field in fields]
-        if any(stripped):
-            yield Row(reader.line_num, stripped)
 
 
 def take_declared_separator(content: bytes) -> tuple[bytes, str | None]:
@@ -63,23 +104,53 @@ def take_declared_separator(content: bytes) -> tuple[bytes, str | None]:
 
 
 def find_separator(content: bytes) -> str | None:
-    """Return the separator that splits most rows into equally many fields; None for spaces.
+    """Return the separator that CleverCSV finds in the first lines; None for blanks, and for one column."""
+    from clevercsv import Detector  # only those who read a table wait for it
 
-    Raises:
-        ValueError: the text is empty.
-    """
-    shares = {}
-    for mark in SEPARATORS:
-        lengths = [len(row.fields) for row in islice(split_rows(content, mark), SAMPLE_ROWS)]
-        if not lengths:
-            raise ValueError("is empty; expected a table with a sample in each row")
-        length, count = Counter(lengths).most_common(1)[0]
-        shares[mark] = count / len(lengths) if length > 1 else 0.0
-    best = max(shares, key=lambda mark: shares[mark])
-    return best if shares[best] >= 0.5 else None
+    lines = _sample_lines(content)
+    # Offered the space too, it splits `380 Mbit/s;71 Mbit/s` there. So blanks separate unless most lines have its sign.
+    dialect = Detector().detect("\n".join(lines), SEPARATORS)
+    if dialect is None or not dialect.delimiter or 2 * sum(dialect.delimiter in line for line in lines) < len(lines):
+        return None
+    return dialect.delimiter
 
 
-def find_layout(rows: Sequence[Row], separator: str | None, known: Collection[str] | None = None) -> Layout:
+def _sample_lines(content: bytes) -> list[str]:
+    """Return the first lines, without the commas that mislead CleverCSV: in `1 "Doe, J." 2`, and in `0 1 0,5`."""
+    head = "".join(islice(filter(str.strip, read_lines(content)), _SAMPLE_LINES))
+    lines = [line.strip(" ") for line in _QUOTED.sub("text", head).splitlines()]
+    del lines[max(5, _SAMPLE_CHARACTERS * len(lines) // (len(head) + 1)) :]
+    if not all(is_number(field) for field in re.split(r"[\s;|]", " ".join(lines)) if "," in field.rstrip(",")):
+        return lines
+    return [re.sub(r",(?=\d)", "", line) if _HAS_FIELDS.search(line) else line for line in lines]
+
+
+def split_rows(content: bytes, separator: str | None) -> Iterator[Row]:
+    """Yield the rows that are not empty; raise csv.Error for a quotation mark that is never closed."""
+    if separator is None:
+        for number, line in enumerate(read_lines(content), start=1):
+            if fields := line.split():
+                quoted = '"' in line  # as R writes text
+                yield Row(number, next(csv.reader([" ".join(fields)], delimiter=" ")) if quoted else fields)
+        return
+    end = iter([""])  # the reader asks for this line within a row only if a quotation mark is open
+    reader = csv.reader(chain(read_lines(content), end), delimiter=separator, skipinitialspace=True)
+    for fields in reader:
+        stripped = [field.strip() for field in fields]
+        if any(stripped):
+            if not length_hint(end):
+                raise csv.Error(f"the quotation mark before {stripped[-1][:20]!r} is never closed; remove it")
+            yield Row(reader.line_num, stripped)
+
+
+def remove_margins(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows without the columns at either side that are empty in all of them."""
+    filled = {column for row in rows for column, field in enumerate(row.fields) if field}
+    start, stop = min(filled, default=0), max(filled, default=0) + 1
+    return [Row(row.line, row.fields[start:stop]) for row in rows]
+
+
+def find_layout(rows: Sequence[Row], known: Collection[str] | None = None) -> Layout:
     """Find the header and the first sample among the first rows: titles have fewer fields, or empty ones.
 
     Args:
@@ -88,6 +159,17 @@ def find_layout(rows: Sequence[Row], separator: str | None, known: Collection[st
     Raises:
         ValueError: there is one column only, or no sample.
     """
+    if not rows:
+        raise ValueError("is empty; expected a table with a sample in each row")
+    layout = _find_header_of_words(rows, known)
+    if layout.names is None:
+        layout = _find_numeric_header(layout, rows, known)
+    if layout.names is None:
+        layout = _include_sparse_rows(layout, rows)
+    return layout
+
+
+def _find_header_of_words(rows: Sequence[Row], known: Collection[str] | None) -> Layout:
     width = Counter(len(row.fields) for row in rows).most_common(1)[0][0]
     while width > 1 and not any(row.fields[width - 1] for row in rows if len(row.fields) >= width):
         width -= 1  # each line ends in a separator
@@ -101,31 +183,25 @@ def find_layout(rows: Sequence[Row], separator: str | None, known: Collection[st
     if _is_header(fields[start], body, known):
         if not body:
             raise ValueError("has a header, but no rows; expected a sample in each row")
-        return Layout(separator, _clean_header(fields[start]), width, start + 1)
+        return Layout(_clean_header(fields[start]), width, start + 1)
     above = fields[start - 1] if start else []
     if above and len(above) == width - 1 and not any(map(is_number, above)):  # R does not name the row names
-        return Layout(separator, ["", *_clean_header(above)], width, start)
-    return Layout(separator, None, width, start)
+        return Layout(["", *_clean_header(above)], width, start)
+    return Layout(None, width, start)
 
 
-def include_sparse_rows(layout: Layout, rows: Sequence[Row]) -> Layout:
+def _include_sparse_rows(layout: Layout, rows: Sequence[Row]) -> Layout:
     """Return a layout in which first samples with several empty fields are not taken for titles."""
     first = layout.first
-    while layout.names is None and first and len(above := rows[first - 1].fields) >= layout.width:
+    while first and len(above := rows[first - 1].fields) >= layout.width:
         if not any(map(is_number, above)):
             break
         first -= 1
     return layout._replace(first=first)
 
 
-def find_numeric_header(layout: Layout, rows: Sequence[Row], known: Collection[str] | None) -> Layout:
-    """Return a layout in which a header that names its columns of numbers by numbers, `2019,2020,kind`, is no sample.
-
-    Args:
-        known: as for `find_layout`.
-    """
-    if layout.names is not None:
-        return layout
+def _find_numeric_header(layout: Layout, rows: Sequence[Row], known: Collection[str] | None) -> Layout:
+    """Return a layout in which a header with numbers as names, such as `2019,2020,kind`, is no sample."""
     first, *body = (row.fields[: layout.width] for row in rows[layout.first :] if len(row.fields) >= layout.width)
     if known is None:
         is_header = _names_series(first, body)

@@ -6,7 +6,7 @@ Numbers may have a decimal comma and separators of thousands. Only one such as 1
 
 import re
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from decentral.config.text_encoding import remove_invisible
 
@@ -29,6 +29,10 @@ DECIMAL_SIGNS: dict[str | None, str] = {"point": ".", "comma": ","}
 """The signs by the values of the key `decimal`."""
 
 _PLAIN = re.compile(r"\d+(?:\.\d{1,2})?")
+
+
+class AmbiguousNumberError(ValueError):
+    """A number such as 1,250 may have a decimal separator, or one of thousands."""
 
 
 def parse_decimal(text: str) -> float:
@@ -71,6 +75,49 @@ def find_decimal_signs(occurs: Callable[[str, str], bool]) -> set[str]:
         if not shown and occurs(other, rf"[{other}]\d{{3}}[{other}]"):
             shown.add(sign)
     return shown
+
+
+def find_ambiguous(find: Callable[[str], str | None], separator: str | None) -> str | None:
+    """Return a number that can be read in two ways, among numbers that show no decimal sign; None if there is none.
+
+    Args:
+        find: returns the first number that has a pattern, or None.
+        separator: that of the fields. A point is in doubt only in files such as a European spreadsheet saves.
+    """
+    if separator == ";":
+        return find(AMBIGUOUS)
+    found = find(r"^-?[1-9]\d{0,2},\d{3}$")
+    # A table of fixed decimals has no whole numbers, and no other table has a zero as its last decimal.
+    if found is None and separator == "\t" and find(r"^-?[1-9]\d*$"):
+        return find(r"^-?[1-9]\d{0,2}\.\d\d0$")
+    return found
+
+
+def choose_decimal_sign(numbers: Mapping[str, str], separator: str | None, given: str | None = None) -> str:
+    """Return the decimal sign by which numbers such as 1,250 are read: the one that the other numbers show.
+
+    Args:
+        numbers: their texts, without units, and their positions for messages.
+        separator: that of the fields of a file; None for blanks, and for lists.
+        given: the sign that the user states, for numbers that show none.
+
+    Raises:
+        AmbiguousNumberError: such a number can be read in two ways.
+    """
+
+    def find(pattern: str) -> str | None:
+        return next(filter(re.compile(pattern).search, numbers), None)
+
+    shown = find_decimal_signs(lambda _, pattern: find(pattern) is not None)
+    if len(shown) == 1:
+        return min(shown)
+    if given is None and (number := find_ambiguous(find, separator)):
+        raise AmbiguousNumberError(
+            f"found {number!r} in {numbers[number]}; required: a number without a "
+            f"{'comma' if ',' in number else 'point'} that may separate thousands, such as "
+            f"{re.sub('[.,]', '', number)} or {number}0"
+        )
+    return given or "."
 
 
 def parse_number(cell: str, decimal: str) -> float:

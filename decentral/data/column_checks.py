@@ -57,7 +57,7 @@ def check_columns(
     for name in (*choice.inputs, choice.label):
         try:
             is_label = name == choice.label
-            allows_words = section.is_earlier or (is_label and kind == "classes")
+            allows_words = is_label and kind == "classes"
             remedy = f"{_CORRECT}, or set `targets: classes`" if is_label and kind is None else _CORRECT
             slips = [] if allows_words else list(_find_slips(tables, name, remedy))
             faults += slips or ([] if is_label else _find_free_text(tables, name))

@@ -8,12 +8,11 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral import config
-from decentral.data.readers import earlier_tables
 from decentral.data.table import Array, Table, find_missing, is_text, is_whole, list_names
 from decentral.errors import ConfigError, suggest_name
 
 LABEL_NAMES = ("label", "target", "class", "y")
-ROW_NAMES = (*earlier_tables.ROW_NAMES, "idx", "row", "rownumber", "no", "nr")
+ROW_NAMES = ("id", "index", "rowid", "rownames", "unnamed0", "idx", "row", "rownumber", "no", "nr")
 """Names of columns that name the rows if no value repeats, as do those whose last word is `id`."""
 
 LONG_COUNT = 200
@@ -63,7 +62,7 @@ def choose_columns(
     if conflicts := [name for name in included if name not in left]:
         raise ConfigError(f"{source}: {conflicts[0]!r} is excluded, or has the targets; remove it from `include`")
     doubted = [name for name in readable if name not in included]
-    useless = {name: reason for name in doubted if (reason := find_no_use(train, test, name, section.is_earlier))}
+    useless = {name: reason for name in doubted if (reason := find_no_use(train, test, name))}
     if pictures := [name for name in readable if train.columns[name].ndim > 2]:
         useless = {name: "images are the only input" for name in left if name != pictures[0]}
     if len(useless) < len(left):
@@ -172,7 +171,7 @@ def _is_readable(table: Table, name: str) -> bool:
     return True
 
 
-def find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
+def find_no_use(train: Table, test: Table | None, name: str) -> str | None:
     """Return why a column is no input, if so. Numbers of rows would tell the class if these are sorted by it."""
     values, plain = train.columns[name], simplify(name)
     if values.ndim > 1:
@@ -181,8 +180,6 @@ def find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -
         return EMPTY
     if train.has_names and not plain and name == next(iter(train.columns)):
         return NUMBERS_ROWS
-    if is_earlier:
-        return NUMBERS_ROWS if train.has_names and earlier_tables.is_row_number(plain, values) else None
     if not is_text(values) and not is_whole(np.nan_to_num(values[:LONG_COUNT])):
         return None
     if (missing := find_missing(values)).any():  # as in a last row of sums
@@ -197,7 +194,9 @@ def find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -
     is_id = plain in ROW_NAMES or re.search(r"([\W_](?i:id)|[a-z]I[dD])$", name) is not None
     if is_id and len(set(values.tolist())) == len(values) > 1:
         return NUMBERS_ROWS
-    return NUMBERS_ROWS if earlier_tables.is_row_number(plain, values) else None
+    if plain.endswith("id") and values.dtype.kind in "iu" and (np.diff(values) == 1).all():
+        return NUMBERS_ROWS
+    return None
 
 
 def _counts_rows(parts: Sequence[Array]) -> bool:

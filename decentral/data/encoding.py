@@ -101,8 +101,8 @@ class Encoding(_Document):
     """Encoding, separator and decimal sign of a text file."""
     size: int | None
     """Height and width to which images are scaled."""
-    is_earlier: bool
-    """Whether the table was read by the rules of the first releases."""
+    is_earlier: bool = False
+    """Whether the model was trained under release 0.1, which could take a decimal comma for one of thousands."""
     notes: list[str] = Field([])
     """What else is to be said of the table, such as rows that were left out."""
 
@@ -125,16 +125,13 @@ class Encoding(_Document):
         """Return the inputs `(N, *sample_shape)` of a table whose columns have the right names and types."""
         dtype = getattr(torch, self.dtype)
         inputs = torch.empty((len(table), *self.sample_shape), dtype=dtype, device="cpu")
-        keeps_bytes = self.is_earlier and all(
-            column.kind == "categories" or table.columns[column.name].dtype == np.uint8 for column in self.inputs
-        )
         widths = [column.shape[0] for column in self.inputs]
         for column, part in zip(self.inputs, torch.split(inputs, widths, 1), strict=True):
             numbers, rows = column.expand(table.columns[column.name]), max(1, BLOCK_NUMBERS // prod(column.shape))
             statistics = torch.tensor([column.mean, column.deviation], dtype=torch.float64, device="cpu")
             mean, deviation = statistics.view(2, -1, *[1] * (len(column.shape) - 1))
             for start in range(0, len(table), rows):
-                block = torch.from_numpy(numbers[start : start + rows].astype(np.uint8 if keeps_bytes else np.float64))
+                block = torch.from_numpy(numbers[start : start + rows].astype(np.float64))
                 part[start : start + rows] = apply_standardization(block, mean, deviation, dtype)
         return inputs
 

@@ -19,18 +19,15 @@ TARGET_RANGE = 3.0
 """Targets with a mean within this of 0, and a deviation from 0.1 to this, are left as they are."""
 
 
-def fit_inputs(train: Table, test: Table, names: Sequence[str], *, is_earlier: bool) -> list[ColumnEncoding]:
+def fit_inputs(train: Table, test: Table, names: Sequence[str]) -> list[ColumnEncoding]:
     """Fit the columns that are inputs; only the list of categories also comes from the test rows.
-
-    Args:
-        is_earlier: whether to follow the rules of `earlier_tables`.
 
     Raises:
         ConfigError: a column has no value in the training rows, or another shape in the test rows.
     """
     columns = [_fit_column(name, train.columns[name], test.columns[name], len(names) == 1) for name in names]
-    levels = [column for column in columns if column.kind == "numbers" or (is_earlier and column.kind != "images")]
-    if not are_pixels(train, levels, is_earlier):
+    levels = [column for column in columns if column.kind == "numbers"]
+    if not are_pixels(train, levels):
         return columns
     count = sum(column.shape[0] for column in levels)
     mean = np.array([fsum(number for column in levels for number in column.mean) / count])
@@ -39,8 +36,7 @@ def fit_inputs(train: Table, test: Table, names: Sequence[str], *, is_earlier: b
     scale = {"mean": mean.tolist(), "deviation": to_deviation(np.array([variance]), mean).tolist()}
     pixels = {
         column.name: column.model_copy(
-            update={key: numbers * column.shape[0] for key, numbers in scale.items()}
-            | {"kind": "pixels" if column.kind == "numbers" else column.kind}
+            update={key: numbers * column.shape[0] for key, numbers in scale.items()} | {"kind": "pixels"}
         )
         for column in levels
     }
@@ -79,7 +75,7 @@ def _find_kind(name: str, present: Array, test: Array, is_alone: bool) -> Column
     return ColumnEncoding(name=name, kind="categories", shape=[len(categories)], categories=categories, fill=fill)
 
 
-def are_pixels(train: Table, columns: Sequence[ColumnEncoding], is_earlier: bool) -> bool:
+def are_pixels(train: Table, columns: Sequence[ColumnEncoding]) -> bool:
     """Return whether some columns are the levels of an image."""
     if sum(column.shape[0] for column in columns) < PIXEL_COLUMNS:
         return False
@@ -90,7 +86,7 @@ def are_pixels(train: Table, columns: Sequence[ColumnEncoding], is_earlier: bool
         highest += numbers.max(axis=0).tolist()
     # Most pixels are bright in some image; columns of 0 and 1, or answers from 1 to 5, beside an age are not.
     levels = np.array(highest)
-    return bool(levels.max() > 1) and (is_earlier or bool(np.median(levels[levels > 0]) >= levels.max() / 2))
+    return bool(levels.max() > 1) and bool(np.median(levels[levels > 0]) >= levels.max() / 2)
 
 
 def _list_present(train: Table, columns: Sequence[ColumnEncoding]) -> Iterable[Array]:

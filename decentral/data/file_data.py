@@ -68,16 +68,14 @@ def read_tables(section: config.TableFile, folder: Path) -> tuple[Table, Table |
     path = find_table_file(resolve_path(folder, section.name))
     _refuse_libsvm(section.name, path)
     decimal = DECIMAL_SIGNS.get(section.decimal)
-    read = partial(
-        read_table_file, size=section.size, encoding=section.encoding, is_earlier=section.is_earlier, decimal=decimal
-    )
+    read = partial(read_table_file, size=section.size, encoding=section.encoding, decimal=decimal)
     train, test, label = read(path, section.label)
     paths = [path]
     if section.test is not None:
         if test is not None:
             raise ConfigError(f"{path.name} has test samples of its own; remove test", (*section.path, "test"))
         paths.append(find_table_file(resolve_path(folder, section.test)))
-        test = read(paths[1], label, expected=None if section.is_earlier else _expect_like(train))[0]
+        test = read(paths[1], label, expected=_expect_like(train))[0]
     if test is not None and section.test_fraction != TEST_FRACTION:  # a run's record has the default too
         raise ConfigError("found test samples of their own; remove test_fraction", (*section.path, "test_fraction"))
     return train, test, label, paths
@@ -182,14 +180,13 @@ def read_table_file(
     encoding: str | None = None,
     expected: Expected | None = None,
     *,
-    is_earlier: bool = False,
     decimal: str | None = None,
 ) -> tuple[Table, Table | None, str | int | None]:
     """Return the tables for training and testing in a file, and the column with the targets, if it is known.
 
     Args:
         label, size, encoding: as in the section `data`.
-        expected, is_earlier, decimal: see `read_text_table`.
+        expected, decimal: see `read_text_table`.
 
     Raises:
         ConfigError: the file cannot be read.
@@ -204,7 +201,7 @@ def read_table_file(
         return read_array_archive(path, label)
     if suffix == ".parquet":
         return read_parquet(path, size), None, label
-    return read_text_table(path, encoding, expected, is_earlier=is_earlier, decimal=decimal), None, label
+    return read_text_table(path, encoding, expected, decimal=decimal), None, label
 
 
 def _expect_like(train: Table) -> Expected | None:

@@ -53,7 +53,7 @@ def choose_with_origin(
     included = find_included(train, section)
     largest = train.select(numbers == np.bincount(numbers).argmax())  # each origin may number its rows from 1
     with suppress(ConfigError):  # of a column that cannot be read, which `check_columns` reports
-        naming = [each for each in choice.inputs if find_no_use(largest, None, each, False) == NUMBERS_ROWS]
+        naming = [each for each in choice.inputs if find_no_use(largest, None, each) == NUMBERS_ROWS]
         naming = [each for each in naming if each not in included]
         if inputs := [each for each in choice.inputs if each not in naming]:
             choice = ColumnChoice(choice.label, inputs, choice.unused | dict.fromkeys(naming, NUMBERS_ROWS))

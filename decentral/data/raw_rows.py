@@ -48,6 +48,7 @@ def read_raw_rows(rows: Any, encoding: Encoding) -> Table:
     table = _read_file(Path(rows), encoding) if isinstance(rows, str | PathLike) else _read_object(rows, encoding)
     if not len(table):
         raise ConfigError(f"found no rows to encode; required: {_FORMS}")
+    _check_decimal(table.dialect and table.dialect.decimal, encoding)
     names, columns = _match_columns(table, encoding), {}
     for column in encoding.inputs:
         values = table.columns[names[column.name]]
@@ -69,7 +70,7 @@ def _read_file(path: Path, encoding: Encoding) -> Table:
     texts = [column.name for column in encoding.inputs if column.kind == "categories" and encoding.has_names]
     expected = Expected(names, texts, encoding.dialect)
     path = find_table_file(path.expanduser())
-    return read_table_file(path, None, encoding.size, expected=expected, is_earlier=encoding.is_earlier)[0]
+    return read_table_file(path, None, encoding.size, expected=expected)[0]
 
 
 def _read_object(rows: Any, encoding: Encoding) -> Table:
@@ -161,6 +162,15 @@ def _simplify_category(text: str) -> str:
         return plain
 
 
+def _check_decimal(decimal: str | None, encoding: Encoding) -> None:
+    """Refuse a decimal comma if release 0.1 read the training rows without one: it took 0,948 for 948."""
+    if decimal == "," and encoding.is_earlier and encoding.dialect and encoding.dialect.decimal != ",":
+        raise ConfigError(
+            "found numbers with a decimal comma, which release 0.1 took for one of thousands when it trained this "
+            "model; write them as it read them, such as 948 for 0,948, or train again"
+        )
+
+
 def _refuse_ambiguous(table: Table, name: str, row: int, cell: str) -> NoReturn:
     problem = (
         f"column {name!r} has {cell} in {table.describe_row(row)}, whose separator may be of thousands or decimals"
@@ -173,11 +183,12 @@ def _read_numbers(values: Array, column: ColumnEncoding, table: Table, encoding:
     if is_text(values):
         texts = [_TRUTH.get(text.strip().lower(), text) for text in values.tolist()]
         cells = TextColumn(pa.chunked_array([texts], pa.string()))
-        shown = set() if encoding.is_earlier or not cells.may_be_numbers else cells.find_decimal_signs()
+        shown = cells.find_decimal_signs() if cells.may_be_numbers else set()
         decimal = min(shown) if len(shown) == 1 else encoding.dialect and encoding.dialect.decimal
-        if decimal is None and (found := cells.find_ambiguous()) and "," in found[1]:
+        _check_decimal(decimal, encoding)
+        if decimal is None and (found := cells.find_ambiguous()):
             _refuse_ambiguous(table, column.name, *found)
-        if (numbers := cells.parse_numbers(decimal or ".", groups_zero=encoding.is_earlier)) is None:
+        if (numbers := cells.parse_numbers(decimal or ".")) is None:
             row = next((row for row, text in enumerate(texts) if is_word(text)), 0)
             problem = f"column {column.name!r} has {texts[row][:40]!r} in {table.describe_row(row)}, not a number"
             raise ConfigError(f"{problem}; correct it, or leave it empty")

@@ -173,7 +173,6 @@ class Sites:
             dtype="float64" if self.dtype == torch.float64 else "float32",
             missing=self.section.missing,
             size=self.section.size,
-            is_earlier=False,
             notes=notes,
             **tables[min(tables)].describe_format(),
         )

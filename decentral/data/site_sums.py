@@ -70,7 +70,7 @@ def compute_sums(train: Table, test: Table, common: CommonColumns) -> SiteSums:
         categories=categories,
         filled=filled,
         classes=[] if label in numeric else list_categories([train.columns[label], test.columns[label]]),
-        has_pixels=are_pixels(train, levels, is_earlier=False),
+        has_pixels=are_pixels(train, levels),
         checksum=checksum,
     )
 

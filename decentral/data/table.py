@@ -7,12 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.config.text_spellings import MISSING as MISSING  # releases had it here
-
 Array = NDArray[Any]
 
 MISSING_TEXT = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "?"))
-"""Those of `MISSING` that mean a missing value in columns of text too."""
+"""Those of `text_spellings.MISSING` that mean a missing value in columns of text too."""
 
 
 class Dialect(NamedTuple):

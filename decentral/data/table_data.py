@@ -51,13 +51,13 @@ def build_table_data(
     names = [choice.label] if origin is None else [choice.label, origin]
     train, test = apply_spellings(train, test, names, choice.inputs, section)
     train, test, dropped = drop_incomplete_rows(train, test, choice, section)
-    targets, classes = _read_targets(train, test, choice.label, section, dtype, kind)
+    targets, classes = _read_targets(train, test, choice.label, dtype, kind)
     if test is None and not holds_out:
         test = train
         targets = targets._replace(test=targets.train)
     elif test is None:
         train, test, targets = _hold_out(train, targets, section, origin)
-    elif classes is not None and not section.is_earlier:
+    elif classes is not None:
         check_test_classes(targets.train.numpy(), targets.test.numpy(), classes, section.name)
     encoding = _fit_encoding(train, test, choice, section, targets, classes, dtype, dropped)
     if (encoding.target_mean, encoding.target_deviation) != (0, 1):
@@ -107,12 +107,12 @@ def _restore_whole_numbers(table: Table, name: str) -> Table:
 
 
 def _read_targets(
-    train: Table, test: Table | None, name: str, section: Section, dtype: torch.dtype, kind: TargetKind | None
+    train: Table, test: Table | None, name: str, dtype: torch.dtype, kind: TargetKind | None
 ) -> tuple[Targets, list[str] | None]:
     """Return the targets in a column, and the names of their classes."""
     labels, names = train.columns[name], train.class_names.get(name)
     tested = test.columns[name] if test is not None else labels[:0] if is_text(labels) else labels
-    is_open = kind is None and names is None and not is_text(tested) and not section.is_earlier
+    is_open = kind is None and names is None and not is_text(tested)
     if not is_open or (reason := describe_quantities(labels)) is None:
         return read_column_targets(labels, tested, kind, dtype, names)
     targets = read_column_targets(labels, tested, "numbers", dtype)[0]
@@ -149,7 +149,7 @@ def _fit_encoding(
     dtype: torch.dtype,
     notes: Sequence[str],
 ) -> Encoding:
-    inputs = fit_inputs(train, test, choice.inputs, is_earlier=section.is_earlier)
+    inputs = fit_inputs(train, test, choice.inputs)
     if section.size is not None and len(inputs[0].shape) != 3:
         raise ConfigError(f"{section.name} has no images; remove size", (*section.path, "size"))
     columns = {column.name: column for column in inputs}
@@ -160,8 +160,7 @@ def _fit_encoding(
     numbers = (
         None if targets.classes is None else list(map(int, classes or range(targets.classes) if not is_named else ()))
     )
-    is_scaled = targets.classes is None and not section.is_earlier
-    mean, deviation = fit_target_scale(labels) if is_scaled else (0.0, 1.0)
+    mean, deviation = fit_target_scale(labels) if targets.classes is None else (0.0, 1.0)
     rows = f"{len(train):,} rows for training and {len(test):,} for testing"
     return Encoding(
         source=section.name,
@@ -175,7 +174,6 @@ def _fit_encoding(
         has_names=train.has_names,
         dialect=train.dialect,
         size=section.size,
-        is_earlier=section.is_earlier,
         notes=[rows, *notes, *([f"not used: {list_names(train.notes)}"] if train.notes else [])],
     )
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from decentral import config
-from decentral.config.text_encoding import find_encoding
+from decentral.config.text_encoding import NoTextError, read_text
 from decentral.data.data_files import digest_files, list_files, read_whole, resolve_path
 from decentral.data.dataset import Data
 from decentral.data.text import name_characters, next_character_loss
@@ -81,20 +81,11 @@ def load_texts(section: Paths, files: Sequence[Path], tokenizer: Tokenizer | Non
 
 
 def _read_text(path: Path, encoding: str | None) -> str:
-    content = read_whole(path)
     try:
-        text = content.decode(encoding or find_encoding(content))
-    except LookupError as error:
-        raise ConfigError(
-            f"found the encoding {encoding!r}; required: the name of a Python codec, such as cp1251"
-        ) from error
-    except UnicodeDecodeError as error:
-        if encoding is not None:
-            raise ConfigError(f"{path}: is not in {encoding}; give its `encoding`, or save it as UTF-8") from error
-        text = content.decode("cp1252", "replace")
-    if "\0" in text:
-        raise ConfigError(f"{path}: found zero bytes, so it is not text; give a file of text, such as one in UTF-8")
-    return text.removeprefix("\N{ZERO WIDTH NO-BREAK SPACE}").replace("\r\n", "\n")
+        text = read_text(read_whole(path), encoding, errors="strict" if encoding else "replace").content
+    except NoTextError as error:
+        raise ConfigError(f"{path}: {error}; give its `encoding`, or save it as UTF-8") from error
+    return text.replace("\r\n", "\n")
 
 
 def _build_alphabet(texts: Sequence[str]) -> tuple[Tokenizer, list[str]]:

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
-from decentral.config.text_encoding import decode
+from decentral.config.text_encoding import NoTextError, decode
 from decentral.errors import ConfigError, Notice
 
 Norm = Literal["l1", "l2"]
@@ -74,7 +74,7 @@ class Schedule:
             return cls(tuple(_parse_factor(line, number) for number, line in enumerate(lines, start=1) if line))
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-        except ConfigError as error:
+        except (ConfigError, NoTextError) as error:
             raise ConfigError(f"{path}: {error}") from error
 
 

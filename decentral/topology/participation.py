@@ -97,10 +97,10 @@ def read_trace(path: Path, nodes: int) -> tuple[tuple[int, ...], ...]:
         ConfigError: the file is no such table, or has no 1.
     """
     required = f"required: a line for each draw, with 0 or 1 for each of {nodes} nodes"
-    from decentral.config.text_files import read_rows
+    from decentral.config.text_layout import remove_margins, split_table
 
     try:
-        rows = read_rows(decode(path.read_bytes()))
+        rows = remove_margins(split_table(decode(path.read_bytes()), has_comments=True).rows)
     except (OSError, ValueError, csv.Error) as error:
         raise ConfigError(f"cannot be read ({getattr(error, 'strerror', error)}); {required}") from error
     if rows and all(field[:1].isalpha() for field in rows[0].fields):

@@ -309,7 +309,6 @@ def test_a_header_may_name_columns_by_numbers(tmp_path, names):
     table = TABLE[["age", "x", "town"]].set_axis([*names, "kind"], axis=1)
     data = load_table(tmp_path, table, label=-1)[0]
     assert ([column.name for column in data.encoding.inputs], data.class_names) == (names, ["a", "b"])
-    assert len(text_tables.read_text_table(tmp_path / "table.csv", is_earlier=True)) == ROWS + 1
     table[names[::-1]].to_csv(tmp_path / "new.csv", index=False)
     assert len(text_tables.read_text_table(tmp_path / "new.csv", None, text_tables.Expected(names, (), None))) == ROWS
 

@@ -1,9 +1,12 @@
 """Tables are read as spreadsheets, pandas, R and NumPy save them, and refused with the line that is wrong."""
 
 import gzip
+from contextlib import suppress
 
 import numpy as np
 import pytest
+from pyarrow import ArrowInvalid
+from pyarrow import csv as arrow_csv
 
 from decentral.data.readers import text_cells
 from decentral.data.readers.text_tables import read_text_table
@@ -141,6 +144,30 @@ def test_numbers_that_can_be_read_in_two_ways_are_marked(tmp_path, separator, va
     """Their values are those that stored runs were trained on."""
     assert read(tmp_path, "a;b\n1,002;1\n2,459;2\n".replace(";", separator))["a"] == values
     assert read_text_table(tmp_path / "table.csv").ambiguous == {"a": (0, "1,002")}
+
+
+def test_thousands_of_a_european_spreadsheet_between_tabs_are_marked(tmp_path):
+    for content, ambiguous in (("1.250\t1\n900\t2\n", {"a": (0, "1.250")}), ("1.250\t1\n2.000\t2\n", {})):
+        read(tmp_path, f"a\tb\n{content}")
+        assert read_text_table(tmp_path / "table.csv").ambiguous == ambiguous
+
+
+@for_each_row(
+    ("content", "expected"),
+    [
+        ("a;b\n1.234,5;0\n2;0\n", [1234.5, 2]),  # German Excel, with separators of thousands
+        ("a;b\n$5;0\n10%;0\n", [5, 10]),  # cells that are formatted as money or percent
+        ("a;b\n1;0\n?;0\n", [1, np.nan]),  # the UCI collection
+        ("a;b\n1;0\n;\n2;0\n", [1, 2]),  # an empty row of a spreadsheet
+        ("a;b\n1;0;\n2;0\n", [1, 2]),  # a separator at the end of some lines
+        ('b; a\n0; "u; v"\n1; "w"\n', ["u; v", "w"]),  # a space before a quotation mark
+    ],
+)
+def test_files_that_arrow_alone_misreads(tmp_path, content, expected):
+    np.testing.assert_equal(read(tmp_path, content)["a"], expected)
+    with suppress(ArrowInvalid):
+        table = arrow_csv.read_csv(tmp_path / "table.csv", parse_options=arrow_csv.ParseOptions(delimiter=";"))
+        assert table.to_pydict().get("a") != expected
 
 
 def test_a_first_sample_with_empty_fields_is_no_title(tmp_path):

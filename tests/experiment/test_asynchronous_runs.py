@@ -153,6 +153,14 @@ def test_the_mean_times_are_those_that_were_asked_for(tmp_path: Path) -> None:
         assert min(drawn) >= (0.4 if "least" in varies else 0.0)
 
 
+def test_a_trace_of_times_is_read_as_other_tables_are(tmp_path: Path) -> None:
+    (tmp_path / "times.csv").write_text("# seconds\n0,5;1;2;3\n0,25;1;2;3\n", encoding="utf-16")
+    experiment = load_experiment(example(tmp_path), ["clock.varies={name: trace, file: times.csv}"]).experiment
+    assert experiment.clock is not None
+    first = build_time_factors(experiment.clock, 4, 0, tmp_path)[0]
+    assert [next(first) for _ in range(3)] == [0.5, 0.25, 0.5]
+
+
 def example(folder: Path) -> Path:
     clock = {key: value for key, value in CLOCK.items() if key != "gradient_s"}
     prepared(folder, DIGITS, SWIFT, {"clock": clock})

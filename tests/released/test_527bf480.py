@@ -1,7 +1,5 @@
-"""What was written by and for release 527bf480 (0.3.0) works with today's code, unchanged."""
+"""What release 527bf480 (0.3.0) stored opens, and trains on."""
 
-import runpy
-import shutil
 import sys
 from pathlib import Path
 
@@ -19,14 +17,6 @@ RELEASED = Path(__file__).parent / "527bf480"
 RUNS = ["run-overlapped", "run-powersgd", "run-ranks", "run-streaming"]
 
 
-@pytest.fixture
-def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of the release's folder, as the working directory."""
-    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
-    monkeypatch.chdir(tmp_path)
-    return tmp_path
-
-
 def assert_trained_on(folder: Path) -> None:
     """Assert that a run has gone on from its only checkpoint, that of round 20, to the models of the release."""
     before = RunResult(RELEASED / folder.name)
@@ -37,14 +27,18 @@ def assert_trained_on(folder: Path) -> None:
         torch.testing.assert_close(after.model(1).state_dict(), before.model(1).state_dict(), rtol=0, atol=5e-3)
 
 
-@pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
-def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It resumes the simulated runs, and compares their last losses with those of the release."""
-    runpy.run_path("uses_api.py", run_name="__main__")
+@pytest.mark.parametrize("name", ["run-overlapped", "run-powersgd", "run-streaming"])
+@pytest.mark.usefixtures("copy")
+def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
+    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
 
-    assert capsys.readouterr().out.splitlines()[-1] == "ok"
-    for name in ("run-overlapped", "run-powersgd", "run-streaming"):
-        assert_trained_on(copy / name)
+    assert done.code == 0, done.err
+    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
+    if "streaming" in name:  # streams depend on defaults that may improve
+        assert after["test_loss"] < 1.05 * before["test_loss"]
+    else:
+        assert after["test_loss"] == pytest.approx(before["test_loss"], abs=1e-3)
+    assert_trained_on(Path(name))
 
 
 @pytest.mark.processes

@@ -1,6 +1,5 @@
-"""What was written by and for release 85a04de2 (0.5.0) works with today's code, unchanged."""
+"""What release 85a04de2 (0.5.0) stored opens, and trains on."""
 
-import runpy
 import shutil
 import subprocess
 import sys
@@ -16,21 +15,14 @@ RELEASED = Path(__file__).parent / "85a04de2"
 RUNS = ["run-network", "run-streams", "run-trees"]
 
 
-@pytest.fixture
-def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of the release's folder, as the working directory."""
-    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
-    monkeypatch.chdir(tmp_path)
-    return tmp_path
-
-
-@pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
+@pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
-def test_the_program_runs(capsys: pytest.CaptureFixture[str]) -> None:
-    """It resumes the runs from their last checkpoints, and compares their ends with the release's."""
-    runpy.run_path("uses_api.py", run_name="__main__")
+def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
+    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
 
-    assert capsys.readouterr().out.splitlines()[-1] == "ok"
+    assert done.code == 0, done.err
+    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
+    assert after["test_loss"] < 1.05 * before["test_loss"]  # quantizers may round differently today
 
 
 @pytest.mark.parametrize("name", RUNS)

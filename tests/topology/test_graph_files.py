@@ -136,7 +136,7 @@ def test_malformed_graphml(tmp_path, content):
 @for_each_row(
     ("content", "message"),
     [
-        (b"0 1\n\x81\n", "UnicodeDecodeError"),
+        (b"0 1\n\x81\n", "is not valid text"),
         (b"0 1\n2\n", "line 2 has only '2'"),
         (b"0 1 heavy\n", "line 1 has 'heavy' after the edge"),
         (b"0 1 0.5 0.5\n", "line 1 has '0.5 0.5' after the edge"),
@@ -169,7 +169,7 @@ def test_gml_nodes_go_by_numbers_in_their_labels_else_by_their_ids(tmp_path):
     ("content", "message"),
     [
         (b"", "no graph"),
-        (b"\x81", "UnicodeDecodeError"),
+        (b"\x81", "is not valid text"),
         (b"graph [", "NetworkXError"),
         (GML.format(TWO_NODES + "edge [ source 0 ]").encode(), "target"),
         (GML.format(TWO_NODES + "edge [ source 0 target 7 ]").encode(), "undefined target 7"),
@@ -198,7 +198,7 @@ def test_csv_takes_a_header_in_any_order_or_none(tmp_path):
 @for_each_row(
     ("content", "message"),
     [
-        (b"\x81", "UnicodeDecodeError"),
+        (b"\x81", "is not valid text"),
         (b"source,source,target\n0,0,1\n", "its header has two columns for the source"),
         (b"source\n0\n", "line 1 has only 'source'"),
         (b"0,1\n2\n", "line 2 has only '2'"),

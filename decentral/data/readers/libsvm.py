@@ -18,6 +18,7 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from decentral.config.text_encoding import NoTextError, find_encoding
 from decentral.data.data_files import GZIP_MAGIC, unreadable_error
 from decentral.errors import ConfigError, MissingEnvironmentError
 
@@ -25,7 +26,8 @@ CHUNK_LINES = 4096
 """Lines that are parsed at a time."""
 EXPECTED = "a label and ascending `index:value` in each line, such as `-1 3:1 11:0.5`"
 
-_OPENERS: dict[bytes, Callable[..., IO[str]]] = {GZIP_MAGIC: gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
+_HEAD_BYTES = 4096  # from which the encoding is found: only comments have other letters than ASCII
+_OPENERS: dict[bytes, Callable[..., IO[Any]]] = {GZIP_MAGIC: gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _SAMPLE = re.compile(r"\s*[-+]?[\d.]+(?:\s+(?:qid|\d+):[-+\d.eE]+)+\s*")
 
 
@@ -106,13 +108,16 @@ def _read_samples(path: Path) -> Iterator[tuple[int, str]]:
         with path.open("rb") as file:
             head = file.read(6)
         open_text = next((opener for magic, opener in _OPENERS.items() if head.startswith(magic)), open)
-        encoding = "utf-16" if head.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+        with open_text(path, "rb") as file:
+            encoding = find_encoding(file.read(_HEAD_BYTES))
         with open_text(path, "rt", encoding=encoding, errors="replace") as lines:
             for number, line in enumerate(lines, start=1):
                 if sample := line.partition("#")[0].strip():
                     yield number, sample
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise unreadable_error(path, error) from error
+    except NoTextError as error:
+        raise ConfigError(f"{path}: {error}; expected {EXPECTED}") from error
 
 
 def _format_error(path: Path, number: int, line: str) -> ConfigError:

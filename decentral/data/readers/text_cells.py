@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv as arrow_csv
 
-from decentral.config.text_layout import Layout, Row, read_lines, split_rows
+from decentral.config.text_layout import Cells, Layout, read_lines, split_rows
 
 BLOCK_BYTES, BYTES_PER_COLUMN = 1 << 20, 1 << 12
 """Bytes that Arrow splits at a time, and at least for each column; no row may be longer."""
@@ -26,21 +26,21 @@ class Floats(NamedTuple):
     decimal: str = "."
 
 
-def split_cells(content: bytes, layout: Layout, rows: Sequence[Row], floats: Floats) -> tuple[list[Any], bool]:
-    """Return the columns below the header, and whether Arrow could split the lines as they are.
+def split_cells(head: Cells, layout: Layout, floats: Floats) -> list[Any]:
+    """Return the columns below the header.
 
     Args:
-        content: the text in UTF-8.
-        rows: its first rows.
+        head: the text, with its first rows.
         floats: columns that need not stay text.
 
     Raises:
         ValueError, csv.Error: a row has another length, or a quotation mark is not closed.
     """
+    content, rows = head.content, head.rows
     lines_above = rows[layout.first - 1].line if layout.first else 0
     start = sum(len(line.encode()) for line in islice(read_lines(content), lines_above))
-    text = _collapse_spaces(content[start:]) if layout.separator is None else memoryview(content)[start:]
-    separator, has_quotes = layout.separator or " ", b'"' in content
+    text = _collapse_spaces(content[start:]) if head.separator is None else memoryview(content)[start:]
+    separator, has_quotes = head.separator or " ", b'"' in content
     width = max(len(rows[layout.first].fields), layout.width)
     # Arrow takes a quotation mark after a space for part of the text.
     if not (has_quotes and re.search(rb' "(?<![^ \r\n%b] ")' % re.escape(separator.encode()), text)):
@@ -50,8 +50,8 @@ def split_cells(content: bytes, layout: Layout, rows: Sequence[Row], floats: Flo
             if ("\n" in last or "\r" in last) and not bytes(text[-99:]).rstrip().endswith(b'"'):
                 raise csv.Error(f"the quotation mark before {last[:20]!r} is never closed; remove it")
             if all(pc.all(_is_empty(column)).as_py() for column in columns[layout.width :]):
-                return columns, True
-    return _split_by_arrow(_even_rows(content, layout), ",", layout.width, floats, has_quotes=True), False
+                return columns
+    return _split_by_arrow(_even_rows(head, layout), ",", layout.width, floats, has_quotes=True)
 
 
 def _collapse_spaces(text: bytes) -> bytes:
@@ -87,11 +87,11 @@ def _read_columns(text: bytes | memoryview, separator: str, width: int, floats: 
     return list(table.columns)
 
 
-def _even_rows(content: bytes, layout: Layout) -> bytes:
+def _even_rows(head: Cells, layout: Layout) -> bytes:
     """Write the rows of samples again, with commas and equally many fields; further ones may be empty."""
     text, width = StringIO(), layout.width
     writer = csv.writer(text)
-    for line, fields in islice(split_rows(content, layout.separator), layout.first, None):
+    for line, fields in islice(split_rows(head.content, head.separator), layout.first, None):
         if (count := len(fields)) < width or any(fields[width:]):
             problem = f"{count} of {width} fields" if count < width else f"{count} fields instead of {width}"
             raise ValueError(f"line {line} ({' '.join(fields)[:40]!r}) has {problem}; correct or remove it")

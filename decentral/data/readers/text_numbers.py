@@ -13,8 +13,16 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from decentral.config.text_spellings import AMBIGUOUS, GROUP_SIGNS, GROUPED, MISSING, UNITS, find_decimal_signs, is_word
-from decentral.config.text_spellings import is_number as is_number  # releases had it here
+from decentral.config.text_spellings import (
+    AMBIGUOUS,
+    GROUP_SIGNS,
+    GROUPED,
+    MISSING,
+    UNITS,
+    find_ambiguous,
+    find_decimal_signs,
+    is_word,
+)
 from decentral.data.table import MISSING_TEXT, Array
 
 PROBES = 200
@@ -61,9 +69,9 @@ class TextColumn:
         """Return those of point and comma that some number shows to be its decimal sign, such as 2,5 or 1.234.567."""
         return find_decimal_signs(lambda sign, pattern: self.contains(sign) and self._find(pattern) is not None)
 
-    def find_ambiguous(self) -> tuple[int, str] | None:
+    def find_ambiguous(self, separator: str | None = None) -> tuple[int, str] | None:
         """Return row and text of the first number whose value depends on the decimal sign; None if there is none."""
-        cell = self._find(AMBIGUOUS) if self.contains(".,") else None
+        cell = find_ambiguous(self._find, separator) if self.contains(".,") else None
         return None if cell is None else (pc.index(self._bare, cell).as_py(), cell)
 
     def _find(self, pattern: str) -> str | None:
@@ -72,13 +80,8 @@ class TextColumn:
                 return str(matches[0].as_py())
         return None
 
-    def parse_numbers(self, decimal: str, *, groups_zero: bool = False) -> Array | None:
-        """Return int64 if all cells are whole numbers in digits, else float64; None if some are text.
-
-        Args:
-            decimal: the decimal sign.
-            groups_zero: whether 0,948 is 948 if the comma separates thousands, as in `earlier_tables`.
-        """
+    def parse_numbers(self, decimal: str) -> Array | None:
+        """Return int64 if all cells are whole numbers in digits, else float64; None if some are text."""
         if not self.may_be_numbers:
             return None
         if all(map(_WHOLE.fullmatch, self.cells[:PROBES].to_pylist())) and not self.contains("xX%$€£¥\u2212"):
@@ -87,7 +90,7 @@ class TextColumn:
                 return whole if np.abs(whole).max() < 10**18 else whole.astype(np.float64)
         cells = self._bare
         if self.contains(GROUP_SIGNS[decimal].strip("[]")):
-            cells = _remove_groups(cells, decimal, groups_zero)
+            cells = _remove_groups(cells, decimal)
         if self.contains(","):
             cells = pc.replace_substring(cells, ",", ".")
         return _parse_floats(cells)
@@ -114,7 +117,7 @@ class FloatColumn(TextColumn):
     def find_decimal_signs(self) -> set[str]:
         return {self._decimal}
 
-    def parse_numbers(self, decimal: str, *, groups_zero: bool = False) -> Array:  # noqa: ARG002
+    def parse_numbers(self, decimal: str) -> Array:  # noqa: ARG002
         return cast_to_numpy(self.cells.fill_null(np.nan) if self.cells.null_count else self.cells, np.float64)
 
 
@@ -138,12 +141,11 @@ def _parse_floats(cells: Any) -> Array | None:
     return None
 
 
-def _remove_groups(cells: Any, decimal: str, groups_zero: bool) -> Any:
+def _remove_groups(cells: Any, decimal: str) -> Any:
     is_grouped = pc.match_substring_regex(cells, f"^{GROUPED[decimal]}$")
     if not pc.any(is_grouped).as_py():
         return cells
-    if not groups_zero:
-        is_grouped = pc.and_not(is_grouped, pc.match_substring_regex(cells, r"^[+-]?0[.,]\d*$"))
+    is_grouped = pc.and_not(is_grouped, pc.match_substring_regex(cells, r"^[+-]?0[.,]\d*$"))
     return pc.if_else(is_grouped, pc.replace_substring_regex(cells, GROUP_SIGNS[decimal], ""), cells)
 
 

@@ -1,9 +1,9 @@
 """Read tables in text files, as spreadsheets, pandas, R and other programs save them.
 
-Whatever its size, `text_layout` finds the header of a file, `text_cells` splits it, and `text_numbers` converts it.
+`text_layout` finds the layout of a file from its first rows. Arrow then splits all rows, in `text_cells`, and
+`text_numbers` converts them.
 """
 
-import codecs
 import csv
 import re
 import warnings
@@ -17,21 +17,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from decentral.config.text_encoding import LEGACY, find_encoding
-from decentral.config.text_layout import (
-    SAMPLE_ROWS,
-    Layout,
-    Row,
-    find_layout,
-    find_numeric_header,
-    find_separator,
-    include_sparse_rows,
-    read_lines,
-    split_rows,
-    take_declared_separator,
-)
+from decentral.config.text_encoding import LEGACY, NoTextError, read_text
+from decentral.config.text_layout import FIND, SAMPLE_ROWS, Layout, Row, find_layout, read_lines, split_table
 from decentral.data.data_files import read_whole
-from decentral.data.readers import earlier_tables
 from decentral.data.readers.arrow_tables import limit_memory
 from decentral.data.readers.text_cells import Floats, drop_empty_rows, split_cells
 from decentral.data.readers.text_numbers import FloatColumn, TextColumn, are_plain_floats
@@ -60,7 +48,6 @@ def read_text_table(
     encoding: str | None = None,
     expected: Expected | None = None,
     *,
-    is_earlier: bool = False,
     decimal: str | None = None,
 ) -> Table:
     """Read the table in a text file, gzipped or not.
@@ -69,7 +56,6 @@ def read_text_table(
         path: the file.
         encoding: encoding of the text; found from it if None.
         expected: what is known of the file; None for a training table.
-        is_earlier: whether to read it by the rules of `earlier_tables`.
         decimal: the decimal sign of columns whose numbers show none; found from the others if None.
 
     Raises:
@@ -78,39 +64,33 @@ def read_text_table(
     """
     with limit_memory(path):
         try:
-            return _read_table(path, encoding, expected, is_earlier, decimal)
+            return _read_table(path, encoding, expected, decimal)
         except (ValueError, csv.Error) as error:
             raise ConfigError(f"{path}: {str(error).splitlines()[0][:300]}") from error
 
 
-def _read_table(
-    path: Path, encoding: str | None, expected: Expected | None, is_earlier: bool, decimal: str | None
-) -> Table:
+def _read_table(path: Path, encoding: str | None, expected: Expected | None, decimal: str | None) -> Table:
     content, encoding = _read_utf8(path, encoding, expected)
-    content, separator = _choose_separator(content, expected)
-    rows = list(islice(split_rows(content, separator), SAMPLE_ROWS))
-    if not rows:
-        raise ValueError("is empty; expected a table with a sample in each row")
-    known = None if expected is None else expected.names
-    layout = find_layout(rows, separator, known)
-    layout = layout if is_earlier else include_sparse_rows(find_numeric_header(layout, rows, known), rows)
+    has_one_column = expected is not None and next(read_lines(content), "").strip().strip('"') in expected.names
+    # In one column, commas and spaces separate nothing.
+    head = split_table(content, separator="\t" if has_one_column else FIND, limit=SAMPLE_ROWS)
+    separator, rows = head.separator, head.rows
+    layout = find_layout(rows, None if expected is None else expected.names)
     names = _name_columns(layout)
-    floats = Floats() if is_earlier else _find_floats(rows[layout.first :], names, expected)
-    cells, is_regular = split_cells(content, layout, rows, floats)
-    plain = earlier_tables.parse_large_table(cells, len(content)) if is_earlier and is_regular else None
-    del content
+    floats = _find_floats(rows[layout.first :], names, expected)
+    cells = split_cells(head, layout, floats)
+    del content, head
     columns = {
         name: TextColumn(column) if column.type == pa.string() else FloatColumn(column, floats.decimal)
         for name, column in zip(names, drop_empty_rows(cells[: layout.width]), strict=True)
     }
     del cells  # the text of each column is freed once it is converted
-    converted, decimals = _convert_columns(columns, separator, expected, is_earlier, decimal)
-    converted = converted if plain is None else dict(zip(names, plain, strict=True))
+    converted, decimals = _convert_columns(columns, separator, expected, decimal)
     titles = rows[: layout.first - (layout.names is not None)]
     return Table(
         {name: values for name, values in converted.items() if not _is_margin(name, values)},
         len(converted[names[0]]),
-        _build_line_finder(path, encoding, expected, layout),
+        _build_line_finder(path, encoding, separator, layout),
         has_names=layout.names is not None,
         notes=tuple(f"line {title.line}, a title" for title in titles),
         dialect=Dialect(encoding, separator, decimals.of_table),
@@ -120,36 +100,18 @@ def _read_table(
 
 def _read_utf8(path: Path, encoding: str | None, expected: Expected | None) -> tuple[bytes, str]:
     """Return the text of a file in UTF-8, and the encoding that it had."""
-    content = read_whole(path)
-    used = encoding or find_encoding(content)
-    if encoding is None and used == LEGACY and expected and expected.dialect:
-        used = LEGACY if expected.dialect.encoding.lower().startswith("utf") else expected.dialect.encoding
+    code_page = LEGACY
+    if expected and expected.dialect and not expected.dialect.encoding.lower().startswith("utf"):
+        code_page = expected.dialect.encoding
     try:
-        if encoding is not None or used != "utf-8":
-            content = content.decode(used).encode()
-    except LookupError as error:
-        raise ConfigError(
-            f"found the encoding {used!r}; required: the name of a Python codec, such as cp1251"
-        ) from error
-    except UnicodeError as error:
+        text = read_text(read_whole(path), encoding, code_page=code_page)
+    except NoTextError as error:
         remedy = "set encoding, such as cp1251 or gbk" if encoding is None else "set another encoding"
-        raise ConfigError(
-            f"{path}: is not valid text in {used} ({getattr(error, 'reason', error)}); {remedy}"
-        ) from error
-    if encoding is None and used == LEGACY:
-        text_of = f"{path.name} is not Unicode, and is read as Western European text ({used})"
-        warnings.warn(f"{text_of}; if letters are wrong, set encoding, such as cp1251", Notice, stacklevel=2)
-    return content.removeprefix(codecs.BOM_UTF8), used
-
-
-def _choose_separator(content: bytes, expected: Expected | None) -> tuple[bytes, str | None]:
-    """Return the text, in which a line that declares the separator for Excel is emptied, and the separator."""
-    content, declared = take_declared_separator(content)
-    if declared is not None:
-        return content, declared
-    if expected is not None and next(read_lines(content), "").strip().strip('"') in expected.names:
-        return content, "\t"  # one column, whose commas and spaces separate nothing
-    return content, find_separator(content)
+        raise ConfigError(f"{path}: {error}; {remedy}") from error
+    if text.is_guess:
+        guess = f"{path.name} is not Unicode, and is read as Western European text ({text.encoding})"
+        warnings.warn(f"{guess}; if letters are wrong, set encoding, such as cp1251", Notice, stacklevel=2)
+    return text.content.encode(), text.encoding
 
 
 def _find_floats(samples: Sequence[Row], names: Sequence[str], expected: Expected | None) -> Floats:
@@ -185,7 +147,6 @@ def _convert_columns(
     columns: dict[str, TextColumn],
     separator: str | None,
     expected: Expected | None,
-    is_earlier: bool,
     given: str | None,
 ) -> tuple[dict[str, Array], _Decimals]:
     """Convert and empty `columns`; return also the decimal signs, of which the user may have `given` the table's."""
@@ -193,16 +154,12 @@ def _convert_columns(
     numeric = [name for name, column in columns.items() if name not in texts and column.may_be_numbers]
     dialect = expected.dialect if expected else None
     known = dialect.decimal if dialect and dialect.separator == separator else None
-    if is_earlier:
-        decimal = known or earlier_tables.find_decimal([columns[name] for name in numeric], separator)
-        decimals = _Decimals(decimal, dict.fromkeys(numeric, decimal), {})
-    else:
-        decimals = _find_decimals({name: columns[name] for name in numeric}, separator, known, given)
+    decimals = _find_decimals({name: columns[name] for name in numeric}, separator, known, given)
     converted = {}
     for name in list(columns):
         column = columns.pop(name)
         sign = decimals.of_columns.get(name)
-        numbers = None if sign is None else column.parse_numbers(sign, groups_zero=is_earlier)
+        numbers = None if sign is None else column.parse_numbers(sign)
         converted[name] = column.parse_text() if numbers is None else numbers
     return converted, decimals
 
@@ -213,7 +170,7 @@ def _find_decimals(
     """Return the decimal sign of a table and of each column: what its numbers show, else what the others' do."""
     known = given or known
     has_point, has_comma = (any(column.contains(sign) for column in columns.values()) for sign in ".,")
-    if not has_comma and (not has_point or (separator != ";" and known != ",")):
+    if not has_comma and (not has_point or (separator not in (";", "\t") and known != ",")):
         return _Decimals("." if has_point else given, dict.fromkeys(columns, "."), {})
     shown = {name: column.find_decimal_signs() for name, column in columns.items()}
     everywhere = set().union(*shown.values())
@@ -222,22 +179,22 @@ def _find_decimals(
     ambiguous = {}
     if len(everywhere) != 1 and known is None:
         for name in (name for name in columns if len(shown[name]) != 1):
-            if (found := columns[name].find_ambiguous()) and ("," in found[1] or separator == ";"):
+            if found := columns[name].find_ambiguous(separator):
                 ambiguous[name] = found
     of_columns = {name: min(shown[name]) if len(shown[name]) == 1 else decimal for name in columns}
     return _Decimals(decimal, of_columns, ambiguous)
 
 
-def _build_line_finder(path: Path, encoding: str, expected: Expected | None, layout: Layout) -> Callable[[int], str]:
+def _build_line_finder(path: Path, encoding: str, separator: str | None, layout: Layout) -> Callable[[int], str]:
     """Return `describe_row`, which reads the file again as far as it must: only errors need lines."""
     lines: list[int] = []
 
     def describe_row(row: int) -> str:
         if row >= len(lines):
-            content = _choose_separator(_read_utf8(path, encoding, expected)[0], expected)[0]
-            rows = islice(split_rows(content, layout.separator), layout.first, layout.first + 2 * row + SAMPLE_ROWS)
+            text, limit = read_text(read_whole(path), encoding).content, layout.first + 2 * row + SAMPLE_ROWS
             with suppress(csv.Error):  # a field that is too long for Python
-                lines[:] = [sample.line for sample in rows]
+                rows = split_table(text, separator=separator, limit=limit).rows
+                lines[:] = [sample.line for sample in rows[layout.first :]]
         return f"line {lines[row]}" if row < len(lines) else f"row {row + 1}"
 
     return describe_row

@@ -3,7 +3,8 @@
 import json
 import warnings
 from base64 import b64encode
-from contextlib import redirect_stdout
+from collections.abc import Mapping
+from contextlib import redirect_stdout, suppress
 from functools import cached_property
 from html import escape
 from io import StringIO
@@ -14,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import nn
+from torch import Tensor, nn
 
 from decentral.config import Experiment, Metric
 from decentral.config.registry import METHODS, class_of
@@ -23,7 +24,7 @@ from decentral.experiment.api.graph import Graph
 from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.preparation.consensus_steps import load_consensus_steps
-from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_main_method
+from decentral.experiment.preparation.prepared_run import PreparedRun, build_main_topology, prepare_main_method
 from decentral.experiment.preparation.sites import load_present_sites
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import select_columns
@@ -38,7 +39,7 @@ from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
-from decentral.experiment.results.recorded_experiment import restore_experiment
+from decentral.experiment.results.recorded_experiment import has_table_of_0_1, restore_experiment
 from decentral.experiment.results.summary import describe_metric
 from decentral.experiment.tasks.model_groups import deal_models
 from decentral.experiment.tasks.models import build_model
@@ -151,7 +152,8 @@ class RunResult:
     @cached_property
     def graph(self) -> Graph | None:
         """The graph of the nodes; None for a centralized method."""
-        topology = self._prepared.experiment_topology
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
+            topology = build_main_topology(self._experiment)
         return None if topology is None else Graph(topology)
 
     def model(self, which: int | str = "average", *, weight_matching: bool = False) -> nn.Module:
@@ -169,7 +171,7 @@ class RunResult:
         chosen = which if isinstance(which, str) else f"node={which}"
         with torch.device("cpu"):  # whatever the caller's default device
             tensors, metadata = load_model(self.folder, None, chosen, weight_matching=weight_matching)
-            module = self._build_module(int(metadata.get("node", 0)))
+            module = self._build_module(int(metadata.get("node", 0)), tensors)
         module.load_state_dict(tensors)
         module.eval()
         return module
@@ -203,19 +205,32 @@ class RunResult:
             batches = torch.split(inputs, EVALUATION_BATCH)
             return np.concatenate([self.encoding.decode(module(batch)) for batch in batches])
 
-    def _build_module(self, node: int) -> nn.Module:
-        """Build a node's untrained module.
+    def _build_module(self, node: int, tensors: Mapping[str, Tensor]) -> nn.Module:
+        """Build a node's untrained module, which is to load `tensors`.
 
         If the run recorded an encoding, the sizes come from there, so that the table may since have changed or gone.
         """
-        if not (self.folder / ENCODING_FILE).exists():
+        if (self.folder / ENCODING_FILE).exists():
+            return self._build_sized(node, self.encoding.sample_shape, self.encoding.outputs)
+        if not has_table_of_0_1(self.settings):
             return self._prepared.task.for_node(node).build_module().cpu()
+        with suppress(ConfigError):
+            module = self._prepared.task.for_node(node).build_module().cpu()
+            if all(tensors[name].shape == tensor.shape for name, tensor in module.state_dict().items()):
+                return module
+        # The table is gone, or is read in another way today. The shapes of the weights then tell the sizes.
+        sample = self._build_sized(node, (1,), 2)
+        shapes = [(tensors[name].shape, tensor.shape) for name, tensor in sample.state_dict().items()]
+        inputs = next((stored[-1] for stored, built in shapes if stored[1:] != built[1:]), 1)
+        outputs = next((stored[0] for stored, built in reversed(shapes) if stored[:1] != built[:1] == (2,)), 2)
+        return self._build_sized(node, (inputs,), outputs)
+
+    def _build_sized(self, node: int, sample_shape: tuple[int, ...], outputs: int) -> nn.Module:
         experiment = self._experiment
-        encoding = self.encoding
         section = next(section for section, nodes in deal_models(experiment) if node in nodes)
         dtype = getattr(torch, experiment.dtype)
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
-            return build_model(section, encoding.sample_shape, encoding.outputs, self.seed, dtype, experiment.folder)
+            return build_model(section, sample_shape, outputs, self.seed, dtype, experiment.folder)
 
     @cached_property
     def _experiment(self) -> Experiment:

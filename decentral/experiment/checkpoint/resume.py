@@ -25,6 +25,7 @@ from decentral.experiment.checkpoint.store import CheckpointStore, Manifest
 from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.preparation.simulator_setup import fingerprint_link_matrices
 from decentral.experiment.results.comparison import ClockKind, Evaluation
+from decentral.experiment.results.recorded_experiment import has_table_of_0_1
 from decentral.experiment.results.run_folder import (
     collect_versions,
     write_run_description,
@@ -338,7 +339,10 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
         raise ConfigError(problem, schedule.path)
     public = fingerprint_public_data(prepared.task, is_private=prepared.algorithm.is_private)
     if manifest.data not in (public, prepared.task.fingerprint):  # earlier releases recorded the second
-        raise ConfigError("the samples differ from those that the checkpoint was trained on", ("data",))
+        problem = "the samples differ from those that the checkpoint was trained on"
+        if has_table_of_0_1(manifest.experiment):
+            problem += "; release 0.1 read some tables in another way, and such a run must be started anew"
+        raise ConfigError(problem, ("data",))
     resizes = manifest.nodes != experiment.nodes
     if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):
         section = prepared.method.participation

@@ -4,6 +4,7 @@ A gradient takes `gradient_s` times a factor, which is 1, drawn at random, or re
 seconds. The slowdowns and intervals of stragglers are built here too, for simulated and for real runs.
 """
 
+import csv
 from collections.abc import Iterator
 from itertools import cycle
 from math import exp, inf
@@ -13,6 +14,9 @@ from numpy.random import Generator
 
 from decentral import config
 from decentral.config.clock import ConstantTime, ExponentialTime, LogNormalTime, SlowTime, TraceTime, TwoSpeedTime
+from decentral.config.text_encoding import NoTextError, decode
+from decentral.config.text_layout import remove_margins, split_table
+from decentral.config.text_spellings import choose_decimal_sign, parse_number
 from decentral.errors import ConfigError
 from decentral.runtime.simulator import Intervals
 from decentral.seeding import build_generator
@@ -72,7 +76,7 @@ def _draw_factors(varies: LogNormalTime | ExponentialTime | TwoSpeedTime, random
 def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int, Iterator[float]]:
     """Read a trace, and return for each node an iterator that repeats the node's column for ever.
 
-    The file has a line of comma-separated seconds for each gradient. A single column applies to all nodes.
+    The file has a row of seconds for each gradient. A single column applies to all nodes.
 
     Raises:
         ConfigError: the file cannot be read, contains something else, or has neither one column nor one for each node.
@@ -80,9 +84,11 @@ def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int,
     path = folder / varies.file
     at = (*varies.path, "file")
     try:
-        rows = [line.split(",") for line in path.read_text(encoding="utf-8").splitlines() if line.strip()]
-        table = [[float(number) for number in row] for row in rows]
-    except (OSError, UnicodeDecodeError) as error:
+        cells = split_table(decode(path.read_bytes()), has_comments=True)
+        rows = remove_margins(cells.rows)
+        decimal = choose_decimal_sign({field: row.where for row in rows for field in row.fields}, cells.separator)
+        table = [[parse_number(field, decimal) for field in row.fields] for row in rows]
+    except (OSError, NoTextError, csv.Error) as error:
         raise ConfigError(f"{varies.file} cannot be read: {error}", at) from error
     except ValueError as error:
         raise ConfigError(f"{varies.file}: {error}; required: times in seconds, one line per gradient", at) from error

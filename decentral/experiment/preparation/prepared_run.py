@@ -445,6 +445,12 @@ def prepare_main_method(
     return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps, data=data)
 
 
+def build_main_topology(experiment: Experiment) -> Topology | None:
+    """Return the `experiment_topology` of `prepare_main_method`, without loading any data."""
+    _, method, _, plan = _plan_without_data(experiment, resolve_methods(experiment)[0], experiment.seeds[0])
+    return None if method.algorithm.centralized else plan.original_topology or plan.topology
+
+
 def check_transport_support(prepared: PreparedRun, transport: Transport | None = None) -> None:
     """Raise ConfigError unless a method can run on real processes, with a transport, by default the experiment's."""
     prepared.plan.check_transport(transport or prepared.experiment.transport)

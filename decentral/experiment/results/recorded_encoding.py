@@ -1,11 +1,12 @@
 """Saves and loads the encoding of a run's table, which says how raw columns become the model's inputs.
 
-An encoding is kept in the run folder and in the metadata of an exported model. For a run of an earlier release, which
-recorded none, it is rebuilt from the run's data.
+An encoding is kept in the run folder and in the metadata of an exported model. For a run of release 0.1, which
+recorded none, it is rebuilt from the run's data, and refused unless that gives the samples that the run had.
 """
 
 import json
 import warnings
+from math import isclose
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -14,14 +15,15 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from decentral.config import Experiment
-from decentral.config.data import Columns
-from decentral.config.loading import validate_sections
 from decentral.data.encoding import Encoding
-from decentral.data.loading import load_data
 from decentral.errors import ConfigError
-from decentral.experiment.exporting.export import refuse_comparison
-from decentral.experiment.results.recorded_experiment import restore_experiment
+from decentral.experiment.checkpoint.store import CheckpointStore
+from decentral.experiment.exporting.export import load_run_models, refuse_comparison
+from decentral.experiment.exporting.matched_export import load_model
+from decentral.experiment.results.recorded_experiment import has_table_of_0_1, restore_experiment
 from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.tasks.scoring import score
+from decentral.experiment.tasks.task import Task, build_task
 
 ENCODING_FILE = "encoding.json"
 METADATA_KEY = "encoding"
@@ -83,7 +85,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     """Return the encoding of the run in a folder; None if the run's data is not a table.
 
     Raises:
-        ConfigError: the folder is not that of one run, or the run recorded no encoding and its table is gone.
+        ConfigError: the folder is not that of one run, or the run recorded no encoding and none can be rebuilt.
     """
     if (run / ENCODING_FILE).exists():
         return _read_encoding(run / ENCODING_FILE)
@@ -92,27 +94,46 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
         settings = json.loads((run / "config.json").read_bytes())
     except (OSError, ValueError) as error:
         raise ConfigError(f"{run}: not the folder of one run; give one that has a config.json") from error
-    section = validate_sections(data=settings["data"]).data
-    # `missing` is the option for a table's missing values. Here it only dates the run: the releases that record it also
-    # save encodings. If such a run has no file of its encoding, there is nothing to rebuild.
-    records_encodings = "missing" in settings["data"]
-    if not isinstance(section, Columns) or records_encodings:
+    if not has_table_of_0_1(settings):  # later releases record the encoding of every table
         return None
-    return _rebuild_encoding(run, restore_experiment(settings), section.name)
+    with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
+        return _rebuild_encoding(run, restore_experiment(settings))
 
 
-def _rebuild_encoding(run: Path, experiment: Experiment, data_name: str) -> RecordedEncoding | None:
-    """Load the data of a run that recorded no encoding, and return the encoding if the data has not changed since."""
+def _rebuild_encoding(run: Path, experiment: Experiment) -> RecordedEncoding | None:
+    """Load the data of a run that recorded no encoding, and return the encoding if it gives the run's inputs."""
     problem = f"{run} has no recorded encoding, so it must be rebuilt from the run's data"
+    name = experiment.data.name
     try:
-        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
-            dtype = getattr(torch, experiment.dtype)
-            data = load_data(experiment.data, experiment.nodes, 0, experiment.folder, dtype, experiment.targets)
+        task = build_task(experiment, experiment.seeds[0])
     except ConfigError as error:
         raise ConfigError(f"{problem}: {error}") from error
-    if (run / "data.json").exists() and json.loads((run / "data.json").read_bytes())["versions"] != data.versions:
-        raise ConfigError(f"{problem}, but {data_name} has changed since; restore it")
-    return None if data.encoding is None else RecordedEncoding(**dict(data.encoding))
+    if (run / "data.json").exists() and json.loads((run / "data.json").read_bytes())["versions"] != task.data.versions:
+        raise ConfigError(f"{problem}, but {name} has changed since; restore it")
+    if task.data.encoding is None:
+        return None
+    if not _has_checkpoint_of(run, task) and not _has_recorded_loss(run, task):
+        raise ConfigError(f"{problem}, but release 0.1 made other samples of {name} than this one does; train again")
+    return RecordedEncoding(**dict(task.data.encoding))
+
+
+def _has_checkpoint_of(run: Path, task: Task) -> bool:
+    """Whether the run's newest checkpoint has the fingerprint of the task's samples."""
+    checkpoints = CheckpointStore(run)
+    rounds = checkpoints.list_rounds()
+    return bool(rounds) and checkpoints.read_manifest(rounds[-1]).data == task.fingerprint
+
+
+def _has_recorded_loss(run: Path, task: Task) -> bool:
+    """Whether the run's model has its recorded test loss on the task's samples. Most runs have no checkpoint."""
+    module = task.build_module()
+    try:
+        module.load_state_dict(load_model(run, None, "average")[0])
+    except RuntimeError:  # the numbers of inputs or outputs differ
+        return False
+    loss = score(module.eval(), task.data.with_test_samples_on(task.device), None, task.pass_size).loss
+    recorded = load_run_models(run, None).last_evaluation.test_loss
+    return recorded is not None and isclose(loss, recorded, rel_tol=1e-4)
 
 
 def describe_encoding(run: Path) -> dict[str, str]:

@@ -32,6 +32,12 @@ def _find_root(settings: Mapping[str, Any]) -> Path:
     return root
 
 
+def has_table_of_0_1(settings: Mapping[str, Any]) -> bool:
+    """Whether stored settings are of a run on a table under release 0.1, which may have read it in another way."""
+    section = validate_sections(data=settings["data"]).data
+    return isinstance(section, Columns) and "missing" not in settings["data"]  # that key only dates the run
+
+
 def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
     """Return the experiment, with the table, the tokens' routes and the network of the run that it resumes.
 
@@ -67,10 +73,8 @@ def _read_settings(run: Path) -> Mapping[str, Any] | None:
 
 
 def _follow_record(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
-    """Return the experiment with the defaults, the checks and the rules for tables of the release that recorded it."""
+    """Return the experiment with the defaults and the checks of the release that recorded it."""
     experiment = keep_run_defaults(experiment, settings)
     if "test_may_have" not in settings:  # the key only dates the run
         experiment = experiment.as_predating_checks()
-    if not isinstance(experiment.data, Columns):
-        return experiment
-    return experiment.model_copy(update={"data": experiment.data.follow_record(settings["data"])})
+    return experiment

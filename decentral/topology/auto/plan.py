@@ -11,7 +11,7 @@ import networkx as nx
 from pydantic import Field, ValidationError
 
 from decentral.config.section import Section
-from decentral.config.text_encoding import decode
+from decentral.config.text_encoding import NoTextError, decode
 from decentral.config.values import RefusedError
 from decentral.errors import ConfigError
 
@@ -80,7 +80,7 @@ class Plan(Section):
         """Read a file; raises as `parse` does."""
         try:
             return cls.parse(decode(path.read_bytes()), str(path))
-        except (OSError, UnicodeDecodeError) as error:
+        except (OSError, NoTextError) as error:
             raise ConfigError(f"{path}: cannot be read ({getattr(error, 'strerror', 'no text')})") from error
 
     def _check(self, name: str) -> None:

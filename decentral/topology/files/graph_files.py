@@ -24,7 +24,7 @@ from numpy.lib import format as npy
 from scipy.io import loadmat, mmread
 from scipy.sparse import issparse, load_npz
 
-from decentral.config.text_encoding import LEGACY, decode, find_encoding
+from decentral.config.text_encoding import NoTextError, decode, read_text
 from decentral.errors import ConfigError
 from decentral.topology.files.adjacency_lists import parse_adjacency_list
 from decentral.topology.files.dot_files import parse_dot
@@ -225,7 +225,7 @@ def read_file(path: Path, *, directed: bool | None = None) -> FileGraph:
 def _note_encoding(found: FileGraph, content: bytes) -> FileGraph:
     """Add a note if the names of nodes depend on a guess of the encoding."""
     names = [name for _, name in found.graph.nodes(data="name") if name and not str(name).isascii()]
-    if not names or find_encoding(content) != LEGACY:
+    if not names or not read_text(content, errors="replace").is_guess:
         return found
     return replace(found, numbering=f"{found.numbering}; not in UTF-8, so {names[0]!r} is a guess")
 
@@ -244,4 +244,4 @@ def _check_size(nbytes: int) -> None:
 
 def _reason(error: Exception) -> str:
     text = " ".join(str(error).split())[:200]
-    return text if type(error) is ValueError and text else f"{type(error).__name__}: {text}"
+    return text if type(error) in (ValueError, NoTextError) and text else f"{type(error).__name__}: {text}"

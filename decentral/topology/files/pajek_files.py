@@ -42,10 +42,7 @@ def parse_pajek(content: bytes) -> FileGraph:
     Raises:
         ValueError: it is no such network.
     """
-    try:
-        text = decode(content)
-    except UnicodeDecodeError:  # Pajek writes in the code page of its system, on which only the labels depend
-        text = content.decode("latin-1")
+    text = decode(content, "replace")  # Pajek writes in the code page of its system, on which only the labels depend
     sections, further = _take_network(_split_sections(text))
     vertices = _Vertices(sections[0])
     arcs: list[Link] = []
