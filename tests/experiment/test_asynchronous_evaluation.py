@@ -18,7 +18,7 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.experiment.checkpoint.store import CheckpointStore
-from decentral.experiment.loops import asynchronous_evaluation, asynchronous_rank, kept_snapshots
+from decentral.experiment.loops import asynchronous_evaluation, asynchronous_rank
 from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.run_folder import read_metrics
@@ -52,8 +52,8 @@ def copies(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return copy
 
     monkeypatch.setattr(asynchronous_evaluation, "store_copy", store_copy)
-    monkeypatch.setattr(kept_snapshots, "MAX_SNAPSHOTS", CAPACITY)
-    monkeypatch.setattr(kept_snapshots, "SMALL_BYTES", 0)
+    monkeypatch.setattr(asynchronous_rank, "MAX_SNAPSHOTS", CAPACITY)
+    monkeypatch.setattr(asynchronous_rank, "SMALL_BYTES", 0)
     return counts
 
 
@@ -161,7 +161,7 @@ def test_the_clock_counts_messages_but_no_evaluation(monkeypatch: pytest.MonkeyP
 
 def test_meetings_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asynchronous_rank, "MEETING_EVERY_S", 0.0)
-    monkeypatch.setattr(kept_snapshots, "MAX_SNAPSHOTS", 8)
+    monkeypatch.setattr(asynchronous_rank, "MAX_SNAPSHOTS", 8)
     length = {"duration_s": 0.5, "evaluate_every_s": 0.0625, "checkpoint": {"every_s": 0.5}}
     slow = {"least_gradient_s": 0.01, "stragglers": [{"node": 1, "slowdown": 7}], "diagnostics": []}
     run = Place(tmp_path, algorithm="ad-psgd", **length, **slow).on_ranks("run", wire="shared-memory")

@@ -1,6 +1,6 @@
 """Runs the segments of an asynchronous run in a real process, which hosts one node.
 
-An evaluation needs all nodes, so when a row is due the node only copies its model (`kept_snapshots.py`). It looks for
+An evaluation needs all nodes, so when a row is due the node only copies its model. It looks for
 due rows at the end of each gradient and each wait, before the method uses the result. So even a slow node's copy shows
 the model as it was at the row's time.
 
@@ -11,8 +11,9 @@ All ranks of a node run the segments. The first alone requests a stop, copies th
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from logging import WARNING
 from math import inf
 from statistics import fmean
@@ -22,7 +23,6 @@ from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation, ModelSnapshot
 from decentral.experiment.loops.asynchronous_training import AsynchronousTraining
 from decentral.experiment.loops.hosted_rank import HostedRank
-from decentral.experiment.loops.kept_snapshots import KeptSnapshots
 from decentral.experiment.loops.loop import TrainingSchedule
 from decentral.experiment.loops.segments import SegmentPolicy
 from decentral.runtime.coordination.asynchronous_stop import AsynchronousStop
@@ -37,6 +37,47 @@ COMPARED_MEETING_EVERY_S = 60.0
 """The same in a comparison, where an early meeting would be a large part of the time to the target."""
 MAX_WAITING_SHARE = 0.02
 """After a meeting, nodes train until their wait for it is at most this share of the time since."""
+MAX_SNAPSHOTS = 12
+"""How many snapshots a node keeps, unless its model is small."""
+SMALL_BYTES = 32_000_000
+"""Of a small model, a node keeps as many snapshots as fit into this memory, up to `MAX_SMALL_SNAPSHOTS`."""
+MAX_SMALL_SNAPSHOTS = 128
+
+
+class KeptSnapshots:
+    """The snapshots of one node that await evaluation.
+
+    If they do not fit, only every second row is kept, then every fourth, and so on. So the rows stay evenly spaced, and
+    all nodes keep the same ones without a message.
+
+    Attributes:
+        by_row: the snapshots, by the number of their evaluation.
+        stride: only rows that are multiples of it are kept.
+    """
+
+    def __init__(self, model_bytes: int) -> None:
+        self._capacity = max(MAX_SNAPSHOTS, min(SMALL_BYTES // model_bytes, MAX_SMALL_SNAPSHOTS))
+        self.by_row: dict[int, ModelSnapshot] = {}
+        self.stride = 1
+
+    @property
+    def is_filling(self) -> bool:
+        """Whether it is time to call a meeting; the room that is left lasts while slow nodes end their steps."""
+        return self.stride > 1 or 3 * len(self.by_row) >= 2 * self._capacity
+
+    def add(self, seconds: Mapping[int, float], copy_node: Callable[[], ModelSnapshot]) -> None:
+        """Keep one result of `copy_node` for several rows, whose times are `seconds`; call it only if one is kept."""
+        while sum(row % self.stride == 0 for row in (*self.by_row, *seconds)) > self._capacity:
+            self.stride *= 2
+        self.by_row = {row: kept for row, kept in self.by_row.items() if row % self.stride == 0}
+        if rows := [row for row in seconds if row % self.stride == 0]:
+            snapshot = copy_node()
+            self.by_row |= {row: replace(snapshot, seconds=seconds[row]) for row in rows}
+
+    def clear(self) -> None:
+        """Drop all snapshots, and keep every row again."""
+        self.by_row = {}
+        self.stride = 1
 
 
 class RankTraining(AsynchronousTraining):

@@ -3,7 +3,9 @@
 `read_joint_report` pools their seeds. `JointReport.write` writes the page, and the files for a paper.
 """
 
-from collections.abc import Mapping, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -18,21 +20,25 @@ from decentral.experiment.report.estimates import (
     find_reference,
     find_reference_method,
 )
-from decentral.experiment.report.grids import build_grids
+from decentral.experiment.report.grids import build_grids, format_values
 from decentral.experiment.report.headline import build_verdict
-from decentral.experiment.report.joint_networks import list_joint_network_lines
 from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
-from decentral.experiment.report.network_texts import NETWORK_KEYS, list_network_lines
+from decentral.experiment.report.network_texts import (
+    NETWORK_KEYS,
+    describe_links,
+    describe_sides,
+    join_names,
+    list_network_lines,
+)
 from decentral.experiment.report.page import draw_main_curves, write_page
 from decentral.experiment.report.paper_files import write_paper_files
-from decentral.experiment.report.quantities import format_name
+from decentral.experiment.report.quantities import format_name, to_printable
 from decentral.experiment.report.saturation import Saturation, build_saturation_grids, find_saturations
 from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.standings import select_credible
 from decentral.experiment.report.sweep_verdict import build_sweep_verdict
 from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
-from decentral.experiment.report.swept_names import unify_names
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
@@ -41,6 +47,10 @@ from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.sweep.cells import SEED, format_setting
 from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, hold_lock
 from decentral.topology.drawing.picture import render_svg
+
+MOST_NETWORKS = 4
+_PART = re.compile(r"\(no paper\)|(?:in|on) \d+ \w+|(?:under|every) \S+|\S+")
+"""A word of a label, or the words that describe one setting together."""
 
 
 @dataclass(frozen=True)
@@ -232,3 +242,77 @@ def write_single_files(folder: Path) -> Path:
     figures = [] if comparison.script else draw_main_curves(comparison, read_series(folder, comparison))
     named = [(f"figure-{name}", title, picture) for name, title, picture in figures]
     return write_paper_files(folder, table, build_grids(table), named)
+
+
+def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list[str]:
+    """Return a line on each different network, and on the links that each side used; of many networks, a summary."""
+
+    def label(line: str, group: Sequence[Point]) -> str:
+        return line if len(group) == len(points) else f"{_name_group(group, points, is_sweep)}: {line}"
+
+    links = _group_by_line(points, lambda comparison: ": ".join(describe_links(comparison) or ()))
+    sides = _group_by_line(points, lambda comparison: describe_sides(comparison, names_graph=len(links) > 1))
+    if len(links) > MOST_NETWORKS:
+        kinds = " or ".join(dict.fromkeys(line.partition(": ")[0] for line in links))
+        links = {f"{kinds}: they differ between the comparisons; the report lists them for each.": [*points]}
+    if len(sides) > MOST_NETWORKS:  # one example of the graph as the network, and one of all pairs
+        examples = {each.network: line for line, group in sides.items() if (each := group[0].comparison.links)}
+        sides = {line: sides[line] for line in examples.values()}
+    return [label(line, group) for line, group in (links | sides).items()]
+
+
+def _group_by_line(points: Sequence[Point], describe: Callable[[Comparison], str]) -> dict[str, list[Point]]:
+    groups: dict[str, list[Point]] = {}
+    for point in points:
+        if line := describe(point.comparison):
+            groups.setdefault(line, []).append(point)
+    return groups
+
+
+def _name_group(group: Sequence[Point], points: Sequence[Point], is_sweep: bool) -> str:
+    """Name some points by their titles, or in a sweep by a key whose values select exactly these."""
+    for key in points[0].values if is_sweep else ():
+        values = [*dict.fromkeys(format_values(point.values, [key])[0] for point in group)]
+        if sum(format_values(point.values, [key])[0] in values for point in points) == len(group):
+            return f"{to_printable(key)}={join_names(values)}"
+    return join_names([f"({point.title})" if ", " in point.title else point.title for point in group])
+
+
+def unify_names(comparisons: Sequence[Comparison], names: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+    """Give each method the same name in all cells of a sweep: those parts of its name that all cells have.
+
+    A method is the same in two cells if it has the same algorithm and the same place in the experiment. Its names stay
+    as they are if they have nothing in common, as labels of the user may not.
+
+    Args:
+        comparisons: that of each cell.
+        names: for each cell, the name in the table of each method, by its name in the comparison.
+    """
+    occurrences: dict[tuple[bool, int, str], list[tuple[int, str]]] = {}
+    for cell, comparison in enumerate(comparisons):
+        places: Counter[bool] = Counter()
+        for method in comparison.methods:
+            place = (method.baseline, places[method.baseline], method.algorithm)
+            occurrences.setdefault(place, []).append((cell, method.name))
+            places[method.baseline] += 1
+    unified: list[dict[str, str]] = [{} for _ in comparisons]
+    for cells in occurrences.values():
+        own_names = [names[cell][name] for cell, name in cells]
+        common = _find_common_parts(own_names)
+        taken = {name for cell, _ in cells for name in unified[cell].values()}
+        for (cell, name), own_name in zip(cells, own_names, strict=True):
+            unified[cell][name] = _number(common or own_name, taken)
+    return unified
+
+
+def _find_common_parts(names: Sequence[str]) -> str:
+    if len(set(names)) == 1:
+        return names[0]
+    first, *others = (_PART.findall(name) for name in names)
+    return " ".join(part for part in first if all(part in other for other in others))
+
+
+def _number(name: str, taken: set[str]) -> str:
+    """Return a name, followed by a number if another method has it."""
+    numbered = (f"{name} {count}" for count in range(2, len(taken) + 2))
+    return next(candidate for candidate in (name, *numbered) if candidate not in taken)

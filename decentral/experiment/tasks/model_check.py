@@ -5,6 +5,7 @@ A model may return several tensors. The prediction is the tensor whose shape fit
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any
@@ -25,11 +26,13 @@ from decentral.data.outputs import (
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale
 from decentral.data.text import next_character_loss
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.tasks.loss_pairing import check_pairing
 from decentral.experiment.tasks.loss_weights import find_class_weights
 from decentral.experiment.tasks.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
+
+PROBES = 32
+"""Number of samples among which two different targets are looked for, if not all targets are in memory."""
 
 
 def check_model(module: nn.Module, section: Model, data: Data, experiment: Experiment) -> Data:
@@ -222,3 +225,44 @@ def describe_outputs(outputs: Any) -> str:
         return str(tuple(outputs.shape))
     shapes = ", ".join(str(tuple(tensor.shape)) for tensor in list_tensors(outputs))
     return f"a {type(outputs).__name__}" + (f" of {shapes}" if shapes else "")
+
+
+def check_pairing(result: Any, data: Data, experiment: Experiment) -> None:
+    """Raise ConfigError if the loss broadcasts outputs `(b, 1)` against targets `(b,)`, or the reverse.
+
+    Such a loss does not change with the order of the targets, but does once they have the shape of the outputs.
+
+    Args:
+        result: what the model returns for any samples.
+    """
+    shape = tuple(data.train_targets.shape[1:])
+    fitting = [tensor for tensor in list_tensors(result) if {tuple(tensor.shape[1:]), shape} == {(), (1,)}]
+    if not fitting or data.loss is half_mean_squared_error:
+        return
+    targets = _select_extreme_targets(data)
+    # An untrained model may give all samples one output. These two are valid as logits and as probabilities.
+    outputs = fitting[0].new_tensor([0.1, 0.9]).view(2, *fitting[0].shape[1:])
+
+    def depends_on_order(given: Tensor) -> bool:
+        return not torch.isclose(data.loss(outputs, given), data.loss(outputs, given.flip(0)), rtol=1e-6, atol=0)
+
+    broadcasts = False
+    with suppress(RefusedProbeError), probing(), torch.no_grad(), warnings.catch_warnings(action="ignore"):
+        broadcasts = not depends_on_order(targets) and depends_on_order(targets.view(outputs.shape))
+    if broadcasts:
+        name = experiment.data.name
+        output_shape, target_shape = ("(b, 1)", "(b,)") if outputs.ndim == 2 else ("(b,)", "(b, 1)")
+        raise ConfigError(
+            f"the loss of {name} compares every output with every target, since outputs have shape {output_shape} and "
+            f"targets {target_shape}; return targets of shape {output_shape}, or use targets.view_as(outputs) in the "
+            "loss",
+            experiment.data.path,
+        )
+
+
+def _select_extreme_targets(data: Data) -> Tensor:
+    """Return the smallest and the largest target, `(2, ...)`."""
+    targets = data.train_targets
+    if not isinstance(targets, Tensor):
+        targets = targets[torch.linspace(0, len(targets) - 1, PROBES, device="cpu").long()]
+    return targets[torch.stack([targets.argmin(), targets.argmax()])]

@@ -16,8 +16,7 @@ from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.tables import build_rows
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.script_comparison import running
-from decentral.experiment.script_comparison.comparing import Plan, ScriptComparer
-from decentral.experiment.script_comparison.notes import build_notes
+from decentral.experiment.script_comparison.comparing import Plan, ScriptComparer, build_notes
 from decentral.experiment.script_comparison.rank_logs import RunLogs, find_arrival
 from decentral.experiment.script_comparison.results import add_ratios, build_comparison
 from decentral.experiment.script_comparison.running import run_command

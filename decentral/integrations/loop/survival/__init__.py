@@ -4,5 +4,4 @@ step_loop.py       `optimizer.steps` at a node that may be left out, and come ba
 newest_state.py    a node that comes to a running job with a newer checkpoint
 early_exit.py      a script that ends before its job
 last_model.py      saves the model if the node that should save it is gone
-crash_report.py    errors that end only this node
 """

@@ -1,14 +1,18 @@
 """The policy of a script's job under `survive`: the other nodes go on without a failed one, and take it back."""
 
+import logging
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import networkx as nx
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, DivergedError
+from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors, check_shareable
-from decentral.integrations.loop.survival.crash_report import SurvivingCrashReport
+from decentral.integrations.loop.steps.progress import ScriptProgress
 from decentral.integrations.loop.survival.early_exit import leave_if_early
 from decentral.integrations.loop.survival.last_model import LastModel, keep_last_model, take_last_model
 from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
@@ -16,11 +20,47 @@ from decentral.integrations.loop.survival.step_loop import SurvivingLoop
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.events import log_event
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED
+from decentral.runtime.launch.launchers.detection import BY_HAND, detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.replica.replica import Replica
 from decentral.runtime.survival.driver import SurvivingDriver
-from decentral.runtime.survival.leaving import leave_on_trouble, report_minority
+from decentral.runtime.survival.leaving import leave_on_trouble, report_minority, report_own_trouble
+from decentral.runtime.transport.link_errors import BrokenCollectiveError
+
+
+class SurvivingCrashReport(CrashReport):
+    """A `CrashReport` that lets the job go on without this node if it can.
+
+    It can if the node has trouble of its own, such as a full disk, has diverged, was left out, or has not come back.
+    """
+
+    def __init__(self, world: World, progress: ScriptProgress, is_wrapped: Callable[[Any], bool]) -> None:
+        super().__init__(world, progress, is_wrapped)
+        if not self._is_supervised and world.speaks_for_job:
+            _advise_supervisor()
+
+    def _report_own_trouble(self, error: BaseException) -> bool:
+        return report_own_trouble(self._world, error) is not None
+
+    def _goes_on_without_node(self, error: BaseException) -> bool:
+        if isinstance(error, BrokenCollectiveError):
+            return False
+        if self._report_own_trouble(error):
+            return True
+        return isinstance(error, DivergedError) or self._world.is_left_out(self._world.rank)
+
+
+def _advise_supervisor() -> None:
+    """Say how to survive under a launcher that ends all ranks when one of them dies."""
+    if (launched := detect_launcher()) is not None and launched.launcher != BY_HAND.launcher:
+        start = {"torchrun": "torchrun ... -m", "srun": "srun ..."}.get(launched.launcher, "mpirun ...")
+        line = (
+            f"under {launched.launcher} alone, a rank that dies may terminate the job despite `survive`, and is not "
+            f"restarted; start the script with `{start} decentral supervise {sys.argv[0]}`"
+        )
+        log_event(logging.WARNING, "unsupervised", line)
 
 
 class Survival(FailFast):
