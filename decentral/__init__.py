@@ -45,17 +45,13 @@ _MODULES = {
 }
 """The public names by module; `__init__.pyi` has the same for type checkers."""
 
-_OLD_NAMES = {"compare": "speedup", "join": "finish_steps", "report": "log_metrics"}
-"""Names that releases gave these functions; the commands of those names do something else."""
-
-__all__ = sorted([*(name for names in _MODULES.values() for name in names), *_OLD_NAMES])
+__all__ = sorted(name for names in _MODULES.values() for name in names)
 
 
 def __getattr__(name: str) -> object:
-    current_name = _OLD_NAMES.get(name, name)
     for module, names in _MODULES.items():
-        if current_name in names:
-            return getattr(import_module(module), current_name)
+        if name in names:
+            return getattr(import_module(module), name)
     if name in ("nn", "optim"):
         return import_module(f"decentral.{name}")
     raise AttributeError(f"module 'decentral' has no attribute {name!r}")

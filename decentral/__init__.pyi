@@ -43,7 +43,3 @@ from decentral.runtime.programs.peer import ProgramPeer as ProgramPeer
 from decentral.runtime.programs.running import ProgramResult as ProgramResult
 
 __version__: str
-
-compare = speedup
-join = finish_steps
-report = log_metrics

@@ -198,9 +198,6 @@ OPTIMIZERS = [name for name in SYNONYMS if "." in name.partition(" ")[0]]
 SHORT_OPTIMIZERS = {SYNONYMS[path][0].lower().replace(" ", "-"): path for path in OPTIMIZERS}
 """The same paths by their short names in experiments: the first name above, such as `rotational-sgd`."""
 
-MOVED_OPTIMIZERS = [("decentral.training.muon.Muon", f"decentral.optim.{path}") for path in ("Muon", "muon.Muon")]
-"""Pairs of a path in checkpoints of release 0.1 and a present path of the same class."""
-
 
 def simplify_name(name: str) -> str:
     """Return the letters and digits of a name, without case, accents and `graph` at its end: `erdosrenyi`."""

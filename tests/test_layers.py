@@ -44,6 +44,8 @@ ALLOWED_IMPORTS = {
     "cli": "config topology optim data runtime experiment",
 }
 """The packages that each one may import."""
+FOR_PICKLES = ("decentral.training", "decentral.wrapping", "decentral.experiment.training")
+"""Paths that pickles of whole models name. No module imports them."""
 ABOVE_THE_CORE = ("experiment", "cli")
 EXTRAS = tuple(
     f"decentral.{name}"
@@ -243,13 +245,19 @@ def test_the_packages_import_each_other_along_the_allowed_edges() -> None:
         (package_of(name), package_of(imported)): f"{name}:{line} imports {imported}"
         for name, module in MODULES.items()
         for imported, line in module.imports_of_ours()
-        if package_of(imported) not in (TOP, package_of(name))
+        if package_of(imported) not in (TOP, package_of(name)) and name not in FOR_PICKLES
     }
     allowed = {(package, other) for package, others in ALLOWED_IMPORTS.items() for other in others.split()}
     assert not [example for edge, example in edges.items() if edge not in allowed]
     assert not allowed - edges.keys(), "nothing uses these edges"
     assert {*map(package_of, MODULES)} == ALLOWED_IMPORTS.keys()
     TopologicalSorter({package: others.split() for package, others in ALLOWED_IMPORTS.items()}).prepare()
+
+
+@pytest.mark.parametrize("stub", FOR_PICKLES)
+def test_only_pickle_imports_an_old_path(stub: str) -> None:
+    assert stub in MODULES
+    assert not imports_of(stub, MODULES)
 
 
 def test_the_core_does_not_depend_on_the_extras() -> None:

@@ -36,7 +36,6 @@ def _methods_by_family() -> dict[str, dict[str, type[Any]]]:
 
 
 def __getattr__(name: str) -> Any:
-    name = {"Asynchronous": "AsynchronousMethod", "Hub": "HubMethod"}.get(name, name)  # as release 0.1 named them
     if name in FAMILIES:
         return _methods_by_family()[name]
     if method := method_named(name):

@@ -130,12 +130,6 @@ class LinkSettings(Section):
         """The experiment's own topology, which may be the network; None in a script."""
         return self._topology
 
-    def without_topology(self) -> Self:
-        """Return the section as one that does not know the experiment's topology, so that all pairs are links."""
-        copy = self.model_copy()
-        copy._topology = None
-        return copy
-
     def as_predating_checks(self) -> Self:
         section = super().as_predating_checks()
         section._topology = self._topology and self._topology.as_predating_checks()

@@ -320,7 +320,7 @@ def _train_and_evaluate(
     algorithm = hosted.algorithm
     schedule = prepared.training_schedule
     meter = BatchMeter(driver, {node: objective.adaptive_batches for node, objective in objectives.items()}, observe)
-    notices = NoticeMeter(hosted, meter.observe, policy.restored if policy else None)
+    notices = NoticeMeter(hosted, meter.observe)
     observe = omit_withheld_loss(algorithm, notices.observe)
     if getattr(algorithm, "schedule", None) == "auto":
         observe = _add_schedule(hosted, observe)

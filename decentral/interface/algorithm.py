@@ -26,19 +26,6 @@ ORDERS = {"combine-then-adapt": "cta", "adapt-while-communicate": "awc"}
 OUTDATED_WEIGHT = 1e-6
 """Of a node that is out of date, in a merged model; not 0, since all may be."""
 
-NAMES_IN_0_1 = {
-    "adapt_topology": "suited",
-    "allows_extra_gossip": "bears_gossip",
-    "for_topology": "on",
-    "is_asynchronous": "free_running",
-    "metrics": "notes",
-    "needs_common_init": "starts_alike",
-    "replaces_optimizer": "owns_step",
-    "resume": "go_on",
-    "weighted_model": "share",
-}
-"""Members of `Algorithm` that subclasses may override: today's name to that of release 0.1, which still works."""
-
 
 @dataclass(slots=True)
 class State:
@@ -75,10 +62,6 @@ class Algorithm(Traits, ABC):
     """Options that are not in the method's paper; a run that sets one is labelled."""
 
     local: Internal[OptimizerFactory]
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        _add_other_names(cls)
 
     @classmethod
     def from_section(
@@ -265,18 +248,6 @@ class Algorithm(Traits, ABC):
     @abstractmethod
     async def step(self, state: Any, peer: Peer) -> Tensor:
         """Run one round on one node, and return the minibatch loss `()`. Await only the operations of `peer`."""
-
-
-def _add_other_names(cls: type) -> None:
-    """Define each member of `NAMES_IN_0_1` that a class overrides under its other name too."""
-    for name, old_name in NAMES_IN_0_1.items():
-        for defined, other in ((name, old_name), (old_name, name)):
-            if defined in vars(cls) and other not in vars(cls):
-                setattr(cls, other, vars(cls)[defined])
-
-
-_add_other_names(Traits)
-_add_other_names(Algorithm)
 
 
 def buffer(x: Tensor) -> Tensor:

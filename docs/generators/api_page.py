@@ -8,8 +8,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-import decentral
-
 PUBLIC = {  # by import path; None for all that the module exports
     "decentral": None,
     "decentral.integrations.loop.optimizer": "GossipOptimizer",
@@ -61,7 +59,7 @@ def parse_module(name: str) -> ast.Module:
 
 def list_definitions(path: str) -> list[tuple[str, ast.Module, Definition]]:
     """Return the public functions and then the classes of an import path, each with its module's name and tree."""
-    names = PUBLIC[path].split() if PUBLIC[path] else {*import_module(path).__all__} - {*decentral._OLD_NAMES}
+    names = PUBLIC[path].split() if PUBLIC[path] else import_module(path).__all__
     found = []
     for name in sorted(names, key=lambda name: (name[0].isupper(), name)):
         module = path if path.startswith("decentral.integrations") else getattr(import_module(path), name).__module__

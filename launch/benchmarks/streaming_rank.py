@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 import decentral
-from decentral.integrations.loop import api
+from decentral.integrations.loop import job
 
 BARE_TCP = "bare TCP"
 """Name of the loop that only sends `parameters` bytes."""
@@ -96,7 +96,7 @@ def measure(loop: Loop) -> dict[str, float]:
     after = train(loop.seconds, loop.steps)
     peak_bytes = read_status("VmHWM") - resident_bytes
     if loop.algorithm is not None:
-        api.get_session().find_wrapped(model).close("it is measured")
+        job.get_session().find_wrapped(model).close("it is measured")
     return {key: after[key] - before[key] for key in after} | {"peak_bytes": peak_bytes}
 
 
@@ -136,7 +136,7 @@ def main(folder: Path) -> None:
     warnings.simplefilter("ignore")
     decentral.init()
     # All ranks draw the same first model, whose copy would take most of the time on these links.
-    api.get_session()._copy_first_model = lambda *_: None  # type: ignore[method-assign]
+    job.get_session()._copy_first_model = lambda *_: None  # type: ignore[method-assign]
     measure(Loop("loads and compiles all code", {"name": "streaming"}, 100_000, 0.01, steps=5))
     loops = [Loop(*fields) for fields in json.loads((folder / "loops.json").read_text())]
     found = [measure_tcp(loop.parameters) if loop.name == BARE_TCP else measure(loop) for loop in loops]

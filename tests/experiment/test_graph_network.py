@@ -13,6 +13,7 @@ from decentral.config.loading import validate_sections
 from decentral.config.networks import LINK_KEYS, Network
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.checkpoint.store import _canonical, _digest
 from decentral.experiment.comparison.search import list_options
 from decentral.experiment.preparation.graph_baselines import choose_baselines
 from decentral.experiment.preparation.simulator_setup import build_virtual_time
@@ -20,7 +21,6 @@ from decentral.experiment.preparation.unused_settings import warn_unused_setting
 from decentral.experiment.report.network_figure import group_bandwidths
 from decentral.experiment.report.network_texts import format_bandwidths, list_network_lines
 from decentral.experiment.results.reading import read_comparison
-from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.script_comparison.comparing import Plan
 from decentral.experiment.script_comparison.variants import Variant, choose_variants
 from decentral.topology.builder import _list_matchings
@@ -259,11 +259,19 @@ def test_a_run_resumes_to_the_same_times_and_refuses_changed_bandwidths(tmp_path
         decentral.simulate(experiment, rounds=30, resume=tmp_path / "halves")
 
 
-def test_a_run_of_an_earlier_release_resumes_on_all_pairs(tmp_path: Path) -> None:
-    experiment = load()
-    for recorded, is_graph in (({"gradient_s": 0.01}, False), ({"network": None}, True)):
-        (tmp_path / "config.json").write_text(json.dumps({"clock": recorded}))
-        assert read_links(keep_earlier_rules(experiment, tmp_path).clock, 6).is_graph == is_graph
+@pytest.mark.parametrize("network", [None, "all-pairs"])
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+def test_a_run_from_before_the_key_network_resumes_on_either(network: str | None, tmp_path: Path) -> None:
+    """Such a run had links between all pairs. It goes on over the graph's links, unless it asks for those."""
+    experiment = SMALL | {"topology": build_barbell(), "algorithm": "ad-psgd", "checkpoint": {"every": 2}}
+    run = decentral.simulate(experiment, clock={"network": "all-pairs"}, out=tmp_path / "run")
+    for file in (tmp_path / "run").glob("checkpoints/*/manifest.json"):
+        manifest = json.loads(file.read_text())["manifest"]
+        del manifest["experiment"]["clock"]["network"]
+        file.write_text(json.dumps({"manifest": manifest, "sha256": _digest(_canonical(manifest))}))
+    resumed = decentral.simulate(experiment, clock={"network": network}, rounds=8, resume=tmp_path / "run")
+    assert resumed.evaluations[-1].seconds > run.evaluations[-1].seconds
+    assert resumed.settings["clock"]["network"] == network
 
 
 def test_one_node_runs_beside_a_clock_with_unlimited_links(tmp_path: Path) -> None:

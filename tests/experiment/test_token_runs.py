@@ -131,7 +131,7 @@ def test_the_bytes_of_a_walk_are_those_of_its_token() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
-def test_a_run_of_the_earlier_default_resumes_with_the_present_one(tmp_path: Path) -> None:
+def test_a_run_with_letters_resumes_without_them(tmp_path: Path) -> None:
     settings = KARATE | {"nodes": 6, "topology": "ring", "algorithm": "sa-srrw", "checkpoint": {"every": 5}}
     decentral.simulate(settings, algorithm={"name": "sa-srrw", "route": "letters"}, out=tmp_path / "run")
     resumed = decentral.simulate(settings, rounds=20, resume=tmp_path / "run")

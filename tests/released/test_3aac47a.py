@@ -5,7 +5,9 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 
+from decentral.config.registry import METHODS
 from decentral.experiment.api.results import RunResult
 from tests.cli.conftest import Command
 from tests.released.evaluations import last_evaluation
@@ -28,9 +30,26 @@ def test_a_run_is_resumed_from_its_checkpoint(name: str, decentral: Command, tmp
     assert done.code == 0, done.err
     after = last_evaluation(run)
     assert after["round"] == before["round"] == 40
-    assert after["bytes_sent"] == before["bytes_sent"]
+    if name != "run-sa-srrw":  # its tokens now need no messages about their positions
+        assert after["bytes_sent"] == before["bytes_sent"]
     assert [after["loss"], after["test_loss"]] == pytest.approx([before["loss"], before["test_loss"]], rel=1e-3)
     assert (run / "checkpoints" / "round-00000040" / "manifest.json").is_file()
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+@pytest.mark.parametrize("optimizer", ["muon", "decentral.optim.muon.Muon"])
+def test_a_run_that_names_moved_classes_opens_and_resumes(optimizer: str, decentral: Command, tmp_path: Path) -> None:
+    """Its settings have `decentral.training.muon.Muon` and `decentral.algorithms.dsgd:DSGD`."""
+    run = RunResult(shutil.copytree(RELEASED / "run-muon", tmp_path / "run"))
+    assert run.model()(torch.zeros(1, 64)).shape == (1, 10)
+    settings = {key: run.settings[key] for key in ("nodes", "rounds", "data", "model", "topology")}
+    settings |= {"algorithm": METHODS["dsgd"], "optimizer": {"name": optimizer, "lr": 0.02}}
+    (tmp_path / "experiment.yaml").write_text(json.dumps(settings))
+
+    done = decentral("simulate", "experiment.yaml", "--resume", "run")
+
+    assert done.code == 0, done.err
+    assert last_evaluation(run.folder)["test_loss"] == pytest.approx(run.curves["test_loss"][-1], rel=1e-2)
 
 
 def test_a_run_is_exported_and_reported(decentral: Command, tmp_path: Path) -> None:

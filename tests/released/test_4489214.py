@@ -31,7 +31,8 @@ def test_a_run_is_resumed_from_its_checkpoint(name: str, copy: Path, decentral: 
     assert (copy / name / "checkpoints" / "round-00000040" / "manifest.json").is_file()
     assert after["round"] == before["round"]
     assert after["test_loss"] == pytest.approx(before["test_loss"], abs=1e-3)
-    assert after["bytes_sent"] == before["bytes_sent"]
+    if name != "run-sa-srrw":  # its tokens now need no messages about their positions
+        assert after["bytes_sent"] == before["bytes_sent"]
 
 
 @pytest.mark.parametrize(
@@ -102,10 +103,9 @@ def test_a_run_whose_samples_differ_opens_but_neither_resumes_nor_predicts(
 def test_an_encoding_of_its_tables_refuses_a_comma_that_it_misread(tmp_path: Path) -> None:
     """Later releases recorded such an encoding when they resumed or exported one of its runs."""
     table = tmp_path / "table.csv"
-    table.write_text("x;label\n" + "".join(f"{n * n % 37}.5;{n % 2}\n" for n in range(40)))
-    run = api.simulate(
-        {"nodes": 2, "rounds": 1, "batch_size": 4, "model": "linear", "data": str(table)}, out=tmp_path / "run"
-    )
+    table.write_text("x;label\n" + "".join(f"{7 * n % 41}.5;{n % 2}\n" for n in range(40)))
+    settings = {"nodes": 2, "rounds": 1, "batch_size": 4, "model": "linear", "algorithm": "allreduce"}
+    run = api.simulate(settings, data=str(table), out=tmp_path / "run")
     earlier = run.encoding.model_copy(update={"is_earlier": True})
     assert torch.equal(earlier.encode(table), run.encoding.encode(table))
     table.write_text("x;label\n0,948;1\n")

@@ -31,9 +31,6 @@ class FedAvgState(State):
     anchor: Tensor  # (d,) the last mean, the same at all nodes
 
 
-CompressedFedAvgState = FedAvgState  # the name in checkpoints of earlier releases
-
-
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(AveragingMethod):
     """Centralized baseline: local SGD, or FedAvg: local steps, with periodic averaging over the participating nodes."""

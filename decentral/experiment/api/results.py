@@ -1,6 +1,5 @@
 """Results of runs for scripts and notebooks, read from run folders: curves, tables, graphs and trained models."""
 
-import json
 import warnings
 from base64 import b64encode
 from collections.abc import Mapping
@@ -40,6 +39,7 @@ from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.results.recorded_experiment import has_table_of_0_1, restore_experiment
+from decentral.experiment.results.run_folder import read_run_settings
 from decentral.experiment.results.summary import describe_metric
 from decentral.experiment.tasks.model_groups import deal_models
 from decentral.experiment.tasks.models import build_model
@@ -71,7 +71,7 @@ class RunResult:
     def __init__(self, folder: str | PathLike[str]) -> None:
         self.folder = Path(folder)
         try:
-            self.settings: dict[str, Any] = json.loads((self.folder / "config.json").read_bytes())
+            self.settings: dict[str, Any] = read_run_settings(self.folder)
             self.name = str(self.settings["label"])
             self.seed = int(self.settings["seed"])
         except (OSError, ValueError, KeyError) as error:

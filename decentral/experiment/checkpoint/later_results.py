@@ -1,6 +1,5 @@
 """Keeps what a run has reached after the checkpoint that it resumes from, in a run folder `RUN.attempt-N`."""
 
-import json
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -8,7 +7,12 @@ from pathlib import Path
 from decentral.config.notices import print_stderr
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, create_attempt_folder, lock_among_ranks
+from decentral.experiment.results.run_folder import (
+    AVERAGED_MODEL_FILE,
+    create_attempt_folder,
+    lock_among_ranks,
+    read_run_settings,
+)
 
 _DESCRIPTION_FILES = ("config.json", "versions.json", "topology.json", "encoding.json", "started.json", "metrics.jsonl")
 """What `export` and `report` need beside the results. The privacy ledger is left out, so that no budget is doubled."""
@@ -35,7 +39,7 @@ def set_later_results_aside(run: Path, round: int) -> None:
 def _has_ended_with(run: Path, round: int) -> bool:
     """Whether `round` is the last round by the settings with which the folder's results were trained."""
     with suppress(OSError, ValueError, KeyError):
-        settings = json.loads((run / "config.json").read_bytes())
+        settings = read_run_settings(run)
         return bool(settings["rounds"] == round and settings.get("duration_s") is None)
     return False
 

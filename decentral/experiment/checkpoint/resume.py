@@ -16,6 +16,7 @@ from typing import Any
 from decentral.config import Checkpoint, Experiment, KeyPath
 from decentral.config.earlier_defaults import list_implied_options
 from decentral.config.rates import Refined, needs_rounds
+from decentral.config.stored_names import locate
 from decentral.config.user_code import digest_user_files
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.later_results import set_later_results_aside
@@ -32,7 +33,6 @@ from decentral.experiment.results.run_folder import (
 )
 from decentral.experiment.scoring.privacy_claims import fingerprint_public_data
 from decentral.runtime.atomic_write import append_line
-from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
 
 CHANGEABLE_KEYS = (
@@ -61,6 +61,8 @@ _BUDGET_KEYS = (("algorithm", "epsilon"), ("algorithm", "noise"))
 """Options of a private method that may differ too, since its ledger charges each round with its own noise."""
 _ABSENT = object()
 """Stands for the value of a key that only one of two compared experiments has."""
+_SAME_TRAINING = (("route", "letters", "auto"), ("route", _ABSENT, "letters"), ("network", _ABSENT, "all-pairs"))
+"""A key, its value in a checkpoint, and one that may follow: the walk is the same, or the run had that value."""
 
 
 @dataclass(frozen=True)
@@ -366,8 +368,8 @@ def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:
             continue
         if before is _ABSENT and _is_default(experiment, path):
             continue  # an earlier release, without the key, did what is the default now
-        if (path[-1], before, now) in (("route", _ABSENT, "letters"), ("route", "letters", "auto")):
-            continue  # the default of earlier releases, which has the same walk
+        if (path[-1], before, now) in _SAME_TRAINING:
+            continue
         found = _format_value(now)
         required = _format_value(before)
         raise ConfigError(f"found {found}; the checkpoint has {required}, which cannot change", path)
@@ -400,5 +402,10 @@ def _find_differences(before: Any, now: Any, path: KeyPath = ()) -> Iterator[tup
     if isinstance(before, Mapping) and isinstance(now, Mapping):
         for key in [*before, *(key for key in now if key not in before)]:
             yield from _find_differences(before.get(key, _ABSENT), now.get(key, _ABSENT), (*path, key))
-    elif before != now and (before, now) not in MOVED_OPTIMIZERS:
+    elif before != now and not _name_same_code(before, now):
         yield path, before, now
+
+
+def _name_same_code(before: object, now: object) -> bool:
+    """Whether two paths lead to one class, as `decentral.optim.Muon` and `decentral.optim.muon.Muon` do."""
+    return isinstance(before, str) and isinstance(now, str) and locate(before) == locate(now)

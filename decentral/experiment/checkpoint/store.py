@@ -16,13 +16,14 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from socket import gethostname
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field, ValidationError
+from pydantic import AfterValidator, Field, ValidationError
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
+from decentral.config.stored_names import migrate_settings
 from decentral.errors import ConfigError
 from decentral.experiment.loops.snapshot import Snapshot
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
@@ -69,7 +70,7 @@ class Manifest(Document):
     """Type of the device of node 0, such as cuda; None in checkpoints of earlier versions."""
     code: dict[str, str] = Field(default_factory=dict)
     """SHA-256 of the user's own source files; empty in checkpoints of earlier versions."""
-    experiment: dict[str, Any]
+    experiment: Annotated[dict[str, Any], AfterValidator(migrate_settings)]
     """The experiment's resolved settings, as in config.json."""
     files: dict[str, ManifestEntry] = Field(default_factory=dict)
 

@@ -4,7 +4,6 @@
 `decentral export` command and the Python API reach the first two through `matched_export.load_model`.
 """
 
-import json
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,7 +26,7 @@ from decentral.experiment.preparation.participation import has_server
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.privacy_ledger import read_ledger
 from decentral.experiment.results.reading import read_evaluations
-from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, locate_model
+from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, locate_model, read_run_settings
 from decentral.runtime.averaged_model import StateDict, to_summation_dtype
 from decentral.runtime.tensor_files import write_tensors
 
@@ -130,7 +129,7 @@ def _load_checkpoint(run: Path, wanted: str | None) -> RunModels:
 def _load_finished_run(run: Path) -> RunModels:
     path = run / "config.json"
     try:
-        config = json.loads(path.read_bytes())
+        config = read_run_settings(run)
         name = str(config["name"])
         nodes = int(config["nodes"])
         model_walks = _model_walks(config)

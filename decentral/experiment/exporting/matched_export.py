@@ -3,7 +3,6 @@
 Weight matching permutes the hidden units of each node's model to fit the first node's, without changing its function.
 """
 
-import json
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
@@ -13,6 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.exporting.export import RunModels, load_run_models, select_model
 from decentral.experiment.preparation.local_settings.weight_matching import build_matching
 from decentral.experiment.results.recorded_experiment import restore_experiment
+from decentral.experiment.results.run_folder import read_run_settings
 from decentral.experiment.tasks.task import build_task
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.averaged_model import StateDict
@@ -73,7 +73,7 @@ def _rebuild_matching(run: Path, *, was_matched: bool) -> WeightMatching:
     """Build the weight matching for a run's model, which needs the run's module and data."""
     path = run / "config.json"
     try:
-        settings = json.loads(path.read_bytes())
+        settings = read_run_settings(run)
         experiment = restore_experiment(settings)
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             task = build_task(experiment, experiment.seeds[0])

@@ -1,6 +1,5 @@
 """Export a run that fine-tuned a pretrained model, as a folder that `from_pretrained` of transformers loads."""
 
-import json
 import warnings
 from pathlib import Path
 
@@ -8,6 +7,7 @@ from decentral.config import PRETRAINED, Experiment, Pretrained
 from decentral.config.models import get_model_tag
 from decentral.errors import ConfigError
 from decentral.experiment.results.recorded_experiment import restore_experiment
+from decentral.experiment.results.run_folder import read_run_settings
 from decentral.experiment.tasks.pretrained import save_pretrained
 from decentral.experiment.tasks.task import build_task
 from decentral.runtime.averaged_model import StateDict
@@ -16,7 +16,7 @@ from decentral.runtime.averaged_model import StateDict
 def read_pretrained_run(run: Path) -> Experiment | None:
     """Return the experiment of a run that began with a pretrained model; None for other runs and unreadable folders."""
     try:
-        settings = json.loads((run / "config.json").read_bytes())
+        settings = read_run_settings(run)
         return restore_experiment(settings) if get_model_tag(settings["model"]) == PRETRAINED else None
     except (OSError, ValueError, KeyError):
         return None

@@ -12,6 +12,7 @@ from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.inputs import describe_doubt, list_changes, mark_unverified
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import summarize_again
+from decentral.experiment.results.run_folder import read_run_settings
 from decentral.experiment.results.speedups import add_efficiencies, compare_with_limit
 
 RUN = "run"
@@ -39,7 +40,7 @@ class Point:
 def read_settings(folder: Path, comparison: Comparison) -> dict[str, Any]:
     """Return the settings of a comparison's first run by dotted key, with the clock and the network that it had."""
     try:
-        recorded = json.loads((folder / comparison.methods[0].per_seed[0].folder / "config.json").read_bytes())
+        recorded = read_run_settings(folder / comparison.methods[0].per_seed[0].folder)
     except (OSError, ValueError):
         recorded = {"nodes": comparison.nodes, "rounds": comparison.rounds}
     network = comparison.network.model_dump(mode="json") if comparison.network else None

@@ -21,7 +21,7 @@ from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.exporting.export import load_run_models, refuse_comparison
 from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.results.recorded_experiment import has_table_of_0_1, restore_experiment
-from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.results.run_folder import read_run_settings, write_json
 from decentral.experiment.tasks.scoring import score
 from decentral.experiment.tasks.task import Task, build_task
 
@@ -91,7 +91,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
         return _read_encoding(run / ENCODING_FILE)
     refuse_comparison(run)
     try:
-        settings = json.loads((run / "config.json").read_bytes())
+        settings = read_run_settings(run)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{run}: not the folder of one run; give one that has a config.json") from error
     if not has_table_of_0_1(settings):  # later releases record the encoding of every table

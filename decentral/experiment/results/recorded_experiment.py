@@ -1,6 +1,5 @@
 """Restores an experiment from the settings in a run folder, for exporting and resuming."""
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +12,7 @@ from decentral.config.shipped import find_shipped_folder, list_shipped_experimen
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.earlier_defaults import keep_run_defaults
+from decentral.experiment.results.run_folder import read_run_settings
 
 
 def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
@@ -39,32 +39,15 @@ def has_table_of_0_1(settings: Mapping[str, Any]) -> bool:
 
 
 def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
-    """Return the experiment, with the table, the tokens' routes and the network of the run that it resumes.
-
-    Earlier releases read tables differently, and a resumed run must go on with the same samples. Their tokens had
-    letters by default, whose times and bytes are others. Their clocks linked all pairs, whatever the edges carried.
-
-    Args:
-        run: folder of the run to resume; None for a new run.
-    """
+    """Return the experiment with the defaults and the checks of the run that it resumes; `run` is None if it is new."""
     settings = None if run is None else _read_settings(run)
-    if settings is None:
-        return experiment
-    has_auto_route = getattr(experiment.algorithm, "route", None) == "auto"
-    clock = experiment.clock
-    if has_auto_route and settings["algorithm"].get("route", "letters") == "letters":
-        letters = experiment.algorithm.model_copy(update={"route": "letters"})
-        experiment = experiment.model_copy(update={"algorithm": letters})
-    if clock is not None and clock.network is None and settings.get("clock") and "network" not in settings["clock"]:
-        experiment = experiment.model_copy(update={"clock": clock.without_topology()})
-    return _follow_record(experiment, settings)
+    return experiment if settings is None else _follow_record(experiment, settings)
 
 
 def _read_settings(run: Path) -> Mapping[str, Any] | None:
     """Read a run's settings from its `config.json`, or else from any intact checkpoint; None if neither has them."""
     with suppress(OSError, ValueError):
-        settings: dict[str, Any] = json.loads((run / "config.json").read_bytes())
-        return settings
+        return read_run_settings(run)
     checkpoints = CheckpointStore(run)  # a host without node 0 may have checkpoints only
     for round in checkpoints.list_rounds():
         with suppress(ConfigError):

@@ -25,6 +25,7 @@ from decentral import __version__
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.config.resolved_methods import ResolvedMethod
+from decentral.config.stored_names import migrate_settings
 from decentral.errors import ConfigError
 from decentral.experiment.results.conditions import Network, TopologySummary
 from decentral.experiment.results.evaluation import Evaluation
@@ -298,6 +299,16 @@ def summarize_topology(topology: Topology) -> TopologySummary:
         plan=topology.plan,
         names=nx.get_node_attributes(topology.graph, "name") or None,
     )
+
+
+def read_run_settings(folder: Path) -> dict[str, Any]:
+    """Return the settings in a run's `config.json`, with today's paths of this package's classes and functions.
+
+    Raises:
+        OSError, ValueError: the file is missing or damaged.
+    """
+    settings: dict[str, Any] = migrate_settings(json.loads((folder / "config.json").read_bytes()))
+    return settings
 
 
 def write_run_description(

@@ -3,7 +3,6 @@
 from math import isnan
 from typing import Any
 
-from decentral.experiment.checkpoint.policy import RestoredCheckpoint
 from decentral.experiment.loops.hosted_nodes import HostedNodes
 from decentral.experiment.loops.loop import EvaluateFunction
 from decentral.experiment.results.comparison import Evaluation
@@ -16,12 +15,9 @@ class NoticeMeter:
 
     Args:
         observe: receives each result.
-        restored: the checkpoint that the run resumes from. If that has the notices among its `bytes_sent`, as those of
-            earlier releases do, they stay there, so that the run's curve has one meaning.
     """
 
-    def __init__(self, hosted: HostedNodes, observe: EvaluationCallback, restored: RestoredCheckpoint | None) -> None:
-        self._is_apart = restored is None or not _has_notices_among_bytes(restored)
+    def __init__(self, hosted: HostedNodes, observe: EvaluationCallback) -> None:
         self._hosted = hosted
         self._observe = observe
         self._bytes: list[int] = []  # by node
@@ -38,15 +34,9 @@ class NoticeMeter:
 
     def observe(self, row: Evaluation) -> None:
         """Pass a result on, with the notices apart if there are any."""
-        if self._is_apart and any(self._bytes):
+        if any(self._bytes):
             pairs = list(zip(row.bytes_sent, self._bytes, strict=True))
             rest = [None if sent is None else max(sent - notices, 0) for sent, notices in pairs]
             apart = [None if sent is None else notices for sent, notices in pairs]
             row = row.model_copy(update={"bytes_sent": rest, "notice_bytes": apart})
         self._observe(row)
-
-
-def _has_notices_among_bytes(restored: RestoredCheckpoint) -> bool:
-    has_letters = restored.manifest.experiment["algorithm"].get("route", "letters") == "letters"
-    trained = [row for row in restored.evaluations if row.round]
-    return has_letters and bool(trained) and all(row.notice_bytes is None for row in trained)

@@ -14,18 +14,10 @@ from torch.optim import Optimizer
 
 from decentral.integrations.loop.arguments.settings import SectionSpec
 from decentral.integrations.loop.job import (
-    count_ranks,
-    ensure_init,
     get_overrides,
     get_session,
     get_step_log,
     has_session,
-    init,
-    local_rank,
-    rank,
-    shutdown,
-    size,
-    survives,
 )
 from decentral.integrations.loop.measurement.reported_values import to_numbers
 from decentral.integrations.loop.model.model_average import Buffers
@@ -41,29 +33,6 @@ from decentral.topology.node_labels import GraphOrTurns
 
 if TYPE_CHECKING:
     from decentral.nn.weight_matching import WeightMatching
-
-# The list includes names from `job.py`, which release 0.2 offered in this module.
-__all__ = [
-    "agree_on_batch_size",
-    "count_ranks",
-    "ensure_init",
-    "evaluate_averaged",
-    "finish_steps",
-    "get_session",
-    "init",
-    "list_wrapped",
-    "load_state_dict",
-    "local_rank",
-    "log_metrics",
-    "rank",
-    "shutdown",
-    "size",
-    "state_dict",
-    "stats",
-    "survives",
-    "unwrap",
-    "wrap",
-]
 
 
 @entry_point('give the options of a method in a mapping, as in algorithm={"name": "dsgd", "every": 4}')

@@ -1,7 +1,8 @@
 """Lets `torch.load` read models that were saved whole, with `torch.save(model)`, under release 0.1.
 
-Such a file names `_unwatched` in this module, and pickle calls it to restore a forward hook of the model. No code here
-imports this module, but its path and that name must stay. The wrapper of a user's model is in `wrapped_model.py`.
+Such a file names `_unwatched`, by way of `decentral/wrapping.py`, and pickle calls it to restore a forward hook of the
+model. If a later release has saved that model again, it names `_do_nothing` here. So this path and both names must
+stay. The wrapper of a user's model is in `wrapped_model.py`.
 """
 
 from collections.abc import Callable

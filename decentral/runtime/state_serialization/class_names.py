@@ -1,14 +1,16 @@
 """How a stored tree names the class of a dataclass or a named tuple, and how that class is found again.
 
 This package's classes are stored without their module, so that they can move. They must stay within
-`HOLD_STATE_CLASSES`. If such a class is renamed, its old name must be mapped in `_NAMES_IN_0_1`, or earlier checkpoints
-no longer load. Checkpoints after release 0.1 need the key `decentral:OldName` there.
+`HOLD_STATE_CLASSES`. If such a class is renamed, its old name must be mapped in `config/stored_names.py`, or earlier
+checkpoints no longer load.
 
 A tree is the plain data that `packing.py` makes of a method's State for a checkpoint; `unpacking.py` reads it.
 """
 
 import sys
 from typing import Any
+
+from decentral.config.stored_names import rename
 
 PACKAGE = "decentral"
 HOLD_STATE_CLASSES = (
@@ -23,17 +25,6 @@ HOLD_STATE_CLASSES = (
 
 No two classes in these modules may have the same name; a test checks that.
 """
-_NAMES_IN_0_1 = {
-    "decentral.algorithms.custody:Custody": "BackupRecords",
-    "decentral.algorithms.custody:Kept": "TokenBackup",
-    "decentral.algorithms.public_flow:PublicFlow": "PublicLaplacian",
-    "decentral.algorithms.token_round:Crowd": "TokenPopulation",
-    "decentral.training.albums:Kept": "ModelSnapshot",
-    "decentral.training.cuts:Course": "NodeProgress",
-    "decentral.transport.clock.course:LinkCourse": "SimulatedLinkState",
-    "decentral.transport.clock.course:NodeCourse": "SimulatedNodeState",
-}
-"""Current names of renamed classes, by the `module:name` that checkpoints of release 0.1 use."""
 
 
 def name_class(kind: type) -> tuple[str, str]:
@@ -62,7 +53,7 @@ def find_class(module: str, qualified: str, fresh: object) -> type:
         return type(fresh)
     searched = [module]
     if is_in_package(module):  # release 0.1 wrote the module's full name
-        qualified = _NAMES_IN_0_1.get(f"{module}:{qualified}", qualified)
+        qualified = rename(module, qualified)
         searched = [name for name in list(sys.modules) if name.startswith(HOLD_STATE_CLASSES)]
     for name in searched:
         candidate: Any = sys.modules.get(name)

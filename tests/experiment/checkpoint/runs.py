@@ -160,7 +160,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "local descent": {"algorithm": {"name": "local-descent", "every": 4}},
     "muloco": {
         "algorithm": {"name": "diloco", "every": 4},
-        "optimizer": {"name": "decentral.training.muon.Muon", "lr": 0.01},
+        "optimizer": {"name": "decentral.optim.Muon", "lr": 0.01},
     },
     "rmsprop": {"optimizer": {"name": "torch.optim.RMSprop", "lr": 0.01, "momentum": 0.5}},
     "nadam": {"optimizer": {"name": "torch.optim.NAdam", "lr": 0.01}},

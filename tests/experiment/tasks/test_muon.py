@@ -65,14 +65,14 @@ def test_what_is_refused() -> None:
     plain = TorchOptimizerFactory(torch.optim.Muon, {"lr": 0.1})
     with pytest.raises(ConfigError, match=r"Muon only supports 2D.*optimizer\.name: muon"):
         plain.bind(torch.zeros(DIMENSION), LAYOUTS["many blocks"])
-    for name in ("torch.optim.Muon", "decentral.training.muon.Muon"):
+    for name in ("torch.optim.Muon", "decentral.optim.Muon"):
         section = validate_sections(optimizer={"name": name, "lr": 0.1}).optimizer
         assert build_optimizer_factory(section, 10).describe_beyond_sgd() == "Muon"
 
 
 def test_an_experiment_names_it(tmp_path: Path) -> None:
     """With a learning rate that falls, which both groups take."""
-    optimizer = {"name": "decentral.training.muon.Muon", "lr": 0.01, "betas": [0.8, 0.9], "schedule": "cosine"}
+    optimizer = {"name": "decentral.optim.Muon", "lr": 0.01, "betas": [0.8, 0.9], "schedule": "cosine"}
     ready = prepare_main_method(
         validate_sections(optimizer=optimizer, model={"name": "mlp", "hidden": [8]}, data="digits")
     )

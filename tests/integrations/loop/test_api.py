@@ -18,7 +18,7 @@ from torch.nn.functional import mse_loss
 
 import decentral
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.integrations.loop import api
+from decentral.integrations.loop.job import get_session
 from tests.integrations.loop.features import FEATURES, batches, mlp, ordinary, sgd
 from tests.support.loaded_modules import loaded_by
 from tests.support.own_modules import forget_modules_of
@@ -39,21 +39,16 @@ def test_type_checkers_are_told_of_the_same_names() -> None:
     stub = ast.parse(Path(decentral.__file__).with_suffix(".pyi").read_text())
     typed = {a.name: node.module for node in stub.body if isinstance(node, ast.ImportFrom) for a in node.names}
     functions = {name: getattr(import_module(str(module)), name) for name, module in typed.items()}
-    aliases = [node for node in stub.body if isinstance(node, ast.Assign)]
-    functions |= {ast.unparse(alias.targets[0]): functions[ast.unparse(alias.value)] for alias in aliases}
     assert sorted(functions) == decentral.__all__
-    assert decentral.report in (functions.pop("report"), import_module("decentral.report"))
     assert all(getattr(decentral, name) is function for name, function in functions.items())
 
 
-def test_a_report_takes_numbers_by_name_also_beside_the_package_of_its_name() -> None:
-    for _ in range(2):
-        decentral.report(accuracy=0.9, loss=torch.tensor(0.1), errors=np.float32(3))
-        with pytest.raises(ConfigError, match=r"found accuracy='high' in decentral.log_metrics; required: a number"):
-            decentral.report(accuracy="high")
-        with pytest.raises(ConfigError, match="without metrics"):
-            decentral.report()
-        import_module("decentral.experiment.report.page")
+def test_metrics_are_numbers_by_name() -> None:
+    decentral.log_metrics(accuracy=0.9, loss=torch.tensor(0.1), errors=np.float32(3))
+    with pytest.raises(ConfigError, match=r"found accuracy='high' in decentral.log_metrics; required: a number"):
+        decentral.log_metrics(accuracy="high")
+    with pytest.raises(ConfigError, match="without metrics"):
+        decentral.log_metrics()
 
 
 def test_a_process_without_a_launcher_is_the_only_node() -> None:
@@ -129,7 +124,7 @@ def test_transports_that_do_not_exist(arguments: dict[str, Any], told: str) -> N
 
 def test_timeouts_reach_the_links() -> None:
     decentral.init(timeout_s=7, connect_timeout_s=8)
-    transport = api.get_session().world.transport
+    transport = get_session().world.transport
     assert (transport.timeout_s, transport.connect_timeout_s) == (7, 8)
 
 

@@ -22,6 +22,7 @@ import decentral
 from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api
+from decentral.integrations.loop.job import get_session
 from decentral.integrations.loop.session import Session
 from decentral.runtime.multirank import share
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -94,7 +95,7 @@ def train_node(arguments: dict[str, Any], build: Build = build_sgd, dtype: torch
 
 def train_as_one_rank(arguments: dict[str, Any], build: Build = build_sgd) -> Tensor:
     """Return the weights of a node of one rank that has the samples of both; counterparts form such a job."""
-    world = api.get_session().world
+    world = get_session().world
     session = Session(replace(world, ranks=NodeRanks(), node_groups=None, all_ranks=None), _RUN_NUMBERS)
     model = build_model()
     model, optimizer = session.wrap(model, build(model), **arguments)
@@ -266,7 +267,7 @@ def accumulates_clips_and_leaves_parameters_unused() -> None:
 
     model, alone = (nn.Sequential(*build_model(), nn.Linear(2, 2)) for _ in range(2))
     found = train(*decentral.wrap(model, build_adam(model), algorithm="none"), own_rank())
-    expected = train(alone, build_adam(alone), api.get_session().world.node_ranks)
+    expected = train(alone, build_adam(alone), get_session().world.node_ranks)
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
     decentral.unwrap(model)
 

@@ -120,7 +120,7 @@ class KeepsAFunction(Algorithm):
 
 @dataclass(frozen=True, kw_only=True)
 class Misspells(Right):
-    own_step = True
+    replace_optimizer = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -199,7 +199,7 @@ def test_right_methods_pass_without_a_word(method: type[Algorithm]) -> None:
         (NoiseOfTorch, r"NoiseOfTorch draws from a global random generator.*peer\.generator"),
         (ChanceOfNumPy, r"ChanceOfNumPy draws from a global random generator"),
         (SameNoiseEachRound, r"peer\.generator\('noise'\) in several rounds.*the same random numbers"),
-        (Misspells, r"Misspells defines own_step.*did you mean 'owns_step'"),
+        (Misspells, r"Misspells defines replace_optimizer.*did you mean 'replaces_optimizer'"),
     ],
 )
 def test_what_may_be_a_mistake_is_warned_of(method: type[Algorithm], message: str) -> None:

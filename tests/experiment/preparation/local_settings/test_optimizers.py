@@ -38,13 +38,6 @@ def test_a_resumed_run_has_the_same_bits(case: str, tmp_path: Path) -> None:
     assert_same(place.simulate("stopped", resume=""), place.simulate("whole", checkpoint={}))
 
 
-@pytest.mark.skipif("muon" not in CASES, reason="needs torch 2.9")
-def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
-    place = Place(tmp_path, optimizer=CASES["muon"], rounds=2, diagnostics=[])
-    place.simulate("old", rounds=1, optimizer=CASES["muon"] | {"name": "decentral.training.muon.Muon"})
-    assert torch.equal(load_models(place.simulate("old", resume="")), load_models(place.simulate("whole")))
-
-
 class Tagged(torch.optim.SGD):
     """An optimizer that has a part of its state only after a step, where no check of the first round sees it."""
 

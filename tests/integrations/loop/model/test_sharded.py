@@ -19,7 +19,7 @@ from torch.nn.functional import mse_loss
 import decentral
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
-from decentral.integrations.loop.api import get_session
+from decentral.integrations.loop.job import get_session
 from decentral.runtime.multirank.share import NormOverParts
 from decentral.runtime.replica.flat_model import FlatModel
 from decentral.runtime.replica.sharded_model import check_shards

@@ -1,0 +1,9 @@
+nodes: 2
+rounds: 4
+batch_size: 4
+data: ./prices.csv
+model: linear
+optimizer: {lr: 0.1}
+algorithm: dsgd
+topology: ring
+checkpoint: {every: 4}
