@@ -8,6 +8,7 @@ import typer
 
 from decentral.cli.bench_job import Document, Progress, run_benchmark
 from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
+from decentral.config.units import COUNTS, parse_option
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -15,9 +16,7 @@ from decentral.experiment.report.console import print_table, stdout
 def cluster(
     file: File = Path("bench_cluster"),
     set_: Overrides = None,
-    parameters: Annotated[
-        float, typer.Option("--parameters", min=1e4, max=1e11, metavar="N", help="Number of model parameters.")
-    ] = 2.5e6,
+    parameters: Annotated[str, typer.Option("--parameters", metavar="N", help="Number of model parameters.")] = "2.5M",
     step_s: Annotated[
         float,
         typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep time that replaces a step's compute."),
@@ -52,14 +51,15 @@ def cluster(
     from decentral.experiment.launching.ranks import Invocation
     from decentral.runtime.launch.world import World
 
-    numbers = {"--parameters": parameters, "--step-s": step_s, "--step-jitter": step_jitter}
+    size = round(parse_option("--parameters", parameters, COUNTS, 1e4, 1e11))
+    numbers = {"--parameters": size, "--step-s": step_s, "--step-jitter": step_jitter}
     numbers |= {"--steps": steps, "--repetitions": repetitions}
     if undefined := [option for option, number in numbers.items() if isnan(number)]:
         raise ConfigError(f"found {undefined[0]} nan; give a number")
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
     loaded = load_experiment(file, set_ or [])
     names = select_rows(loaded.experiment, only or ())
-    loop = ClusterLoop(round(parameters), step_s, step_jitter, steps, repetitions)
+    loop = ClusterLoop(size, step_s, step_jitter, steps, repetitions)
 
     def measure(world: World, _: Path, report: Progress) -> Document:
         return bench_cluster(world, loaded.experiment, loop, names, report)

@@ -8,10 +8,10 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.config.notices import print_stderr
+from decentral.config.units import COUNTS, parse_option
 from decentral.errors import ConfigError, suggest_name
 from decentral.experiment.report.console import print_table, stdout
 
-_FACTORS = {"": 1, "k": 10**3, "m": 10**6}
 _MAX_PARAMETERS = 2**32 - 1
 
 
@@ -32,7 +32,7 @@ def compress(
     json: AsJson = False,
 ) -> None:
     """Time every compressor on one core or GPU: encoding with error feedback, and adding decoded vectors to a sum."""
-    size = _parse_parameters(parameters)
+    size = round(parse_option("--parameters", parameters, COUNTS, 1, _MAX_PARAMETERS))
     if dtype not in ("float32", "float64"):
         raise ConfigError(f"--dtype: found {dtype!r}; required: float32 or float64")
     if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", device):
@@ -58,16 +58,6 @@ def compress(
         print_json(document)
     else:
         _print(document)
-
-
-def _parse_parameters(text: str) -> int:
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([kM]?)", text)
-    count = int(float(found[1]) * _FACTORS[found[2].lower()]) if found else 0
-    if not 1 <= count <= _MAX_PARAMETERS:
-        raise ConfigError(
-            f"--parameters: found {text!r}; required: a number from 1 to {_MAX_PARAMETERS}, such as 500k or 10M"
-        )
-    return count
 
 
 def _print(document: dict[str, Any]) -> None:

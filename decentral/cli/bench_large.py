@@ -7,6 +7,7 @@ import typer
 
 from decentral.cli.bench_job import Document, Progress, run_benchmark
 from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
+from decentral.config.units import COUNTS, parse_option
 from decentral.experiment.report.console import print_table, stdout
 
 _COLUMNS = {
@@ -22,9 +23,7 @@ _COLUMNS = {
 def large(
     file: File = Path("bench_large"),
     set_: Overrides = None,
-    parameters: Annotated[
-        float, typer.Option("--parameters", min=1e5, max=1e11, metavar="N", help="Number of model parameters.")
-    ] = 124e6,
+    parameters: Annotated[str, typer.Option("--parameters", metavar="N", help="Number of model parameters.")] = "124M",
     step_s: Annotated[
         float,
         typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep time that replaces a step's compute."),
@@ -50,12 +49,12 @@ def large(
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
     loaded = load_experiment(file, set_ or [])
     check_nodes(loaded.experiment.nodes)  # here it is told once, not by each rank
-    loop = LargeLoop(round(parameters), step_s, steps)
+    loop = LargeLoop(round(parse_option("--parameters", parameters, COUNTS, 1e5, 1e11)), step_s, steps)
 
     def measure(world: World, _: Path, report: Progress) -> Document:
         return bench_large(world, loaded.experiment, loop, report)
 
-    more = ["--parameters", str(parameters), "--step-s", str(step_s), "--steps", str(steps)]
+    more = ["--parameters", parameters, "--step-s", str(step_s), "--steps", str(steps)]
     invocation = Invocation("bench large", file, set_ or [], more)
     run_benchmark(invocation, loaded, measure, _print, out=out, as_json=json, lab=lab)
 

@@ -40,11 +40,11 @@ def explain(
         typer.Option("--compute", metavar="TIME", help="Compute time per step; default: measured on this machine."),
     ] = None,
     parameters: Annotated[
-        float | None,
+        str | None,
         typer.Option(
             "--parameters",
             metavar="N",
-            help="With --compute: predict `streaming` for a model with this many parameters.",
+            help="With --compute: predict `streaming` for a model with this many parameters, such as 7B.",
         ),
     ] = None,
     noise: Annotated[

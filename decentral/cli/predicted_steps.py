@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from decentral.cli.units import parse_duration, parse_rate
+from decentral.config.units import COUNTS, RATES, TIMES, parse_option
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -34,15 +34,13 @@ class PredictionRequest:
 
 
 def parse_request(
-    link: str | None, latency: str | None, compute: str | None, parameters: float | None = None
+    link: str | None, latency: str | None, compute: str | None, parameters: str | None = None
 ) -> PredictionRequest | None:
     """Parse the options of a prediction; return None without `--link`.
 
     Raises:
         ConfigError: an option is malformed, or the options contradict each other.
     """
-    if parameters is not None and not 1 <= parameters <= 1e13:
-        raise ConfigError(f"found --parameters {parameters:g}; required: a number from 1 to 1e13, such as 7e9")
     if parameters is not None and None in (link, compute):
         raise ConfigError("found --parameters without --link BANDWIDTH and --compute TIME; give both, for that model")
     if link is None:
@@ -55,10 +53,10 @@ def parse_request(
             "--latency with --link none, where all nodes are on one host; give a bandwidth, such as 1gbit"
         )
     return PredictionRequest(
-        None if link == NO_LINK else parse_rate("--link", link),
-        0.0 if latency is None else parse_duration("--latency", latency, zero=True),
-        None if compute is None else parse_duration("--compute", compute),
-        None if parameters is None else round(parameters),
+        None if link == NO_LINK else parse_option("--link", link, RATES),
+        0.0 if latency is None else parse_option("--latency", latency, TIMES),
+        None if compute is None else parse_option("--compute", compute, TIMES, least=1e-9),
+        None if parameters is None else round(parse_option("--parameters", parameters, COUNTS, 1, 1e13)),
     )
 
 

@@ -9,7 +9,7 @@ from decentral.cli.console import print_json
 from decentral.cli.explain import format_analysis
 from decentral.cli.options import AsJson, GraphName, GraphOptions
 from decentral.cli.topology import format_names, get_names, load_topology
-from decentral.cli.units import parse_parameters, parse_size
+from decentral.config.units import COUNTS, SIZES, parse_option
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -88,8 +88,10 @@ def parse_model_bytes(parameters_text: str | None, bytes_text: str | None) -> fl
     if parameters_text is not None and bytes_text is not None:
         raise ConfigError("--parameters and --model-bytes both set the model's size; give one of them")
     if bytes_text is not None:
-        return parse_size("--model-bytes", bytes_text)
-    return None if parameters_text is None else BYTES_PER_PARAMETER * parse_parameters("--parameters", parameters_text)
+        return parse_option("--model-bytes", bytes_text, SIZES)
+    if parameters_text is None:
+        return None
+    return BYTES_PER_PARAMETER * parse_option("--parameters", parameters_text, COUNTS)
 
 
 def _notes(analysis: "TopologyAnalysis") -> list[str]:

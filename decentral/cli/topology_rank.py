@@ -9,7 +9,7 @@ from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Force, LinkLatency, Picture
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
 from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output
-from decentral.cli.units import parse_duration, parse_rate
+from decentral.config.units import RATES, TIMES, parse_option
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -119,8 +119,8 @@ def _parse_link(model_size: float | None, link: str | None, latency: str | None)
         raise ConfigError("--link given without the size of the model; give --parameters or --model-bytes")
     return LinkProfile(
         model_size,
-        parse_rate("--link", link),
-        0.0 if latency is None else parse_duration("--latency", latency, zero=True),
+        parse_option("--link", link, RATES),
+        0.0 if latency is None else parse_option("--latency", latency, TIMES),
     )
 
 

@@ -180,6 +180,8 @@ def _to_fault(details: ErrorDetails, folder: Path) -> Fault:
         return fault
     if details["type"] == "missing":
         return Fault(path, f"missing; required: {entry.requirement}")
+    if details["type"] == "quantity":
+        return Fault(path, f"found {format_value(found)}; required: {details['msg']}")
     if entry.members and isinstance(found, dict):
         return Fault((*path, "name"), _describe_name_problem(found, entry, folder))
     if entry.choices and isinstance(found, str):

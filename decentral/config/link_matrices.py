@@ -8,39 +8,19 @@ from math import inf
 from pathlib import Path
 
 from decentral.config.link_tables.cells import (
-    AmbiguousNumberError,
     Entry,
     Links,
-    MissingUnitError,
     choose_decimal_sign,
-    is_value,
     parse_cell,
 )
+from decentral.config.link_tables.headings import are_round_trips, find_common_unit, has_unit, list_units
 from decentral.config.link_tables.lists import find_pair_columns, is_host_list, read_hosts, read_pairs
 from decentral.config.link_tables.matrices import read_square
-from decentral.config.link_tables.quantities import (
-    LATENCIES,
-    RATES,
-    Quantity,
-    are_round_trips,
-    explain_bytes,
-    find_common_factor,
-)
 from decentral.config.link_tables.sheets import read_sheet
 from decentral.config.matrix_source import Cell, Matrix, MatrixSource
 from decentral.config.text_encoding import SPACES, NoTextError, decode
+from decentral.config.units import RATES, TIMES, MissingUnitError, Quantity, explain_bytes
 from decentral.errors import ConfigError, Notice
-
-__all__ = [
-    "LATENCIES",
-    "RATES",
-    "AmbiguousNumberError",
-    "Quantity",
-    "describe_matrix",
-    "find_gaps",
-    "is_value",
-    "read_matrix",
-]
 
 
 def read_matrix(
@@ -118,13 +98,14 @@ def _read_file(path: Path, quantity: Quantity, nodes: int, decimal: str | None) 
         links = read_square(sheet, nodes)
     headings = [links.heading, *sheet.notes]
     # Titles may name the units of other columns too.
-    has_other_columns = columns is not None and sheet.width > 3 and quantity.has_unit_in(links.heading)
-    factor = find_common_factor(quantity, [links.heading] if has_other_columns else headings)
+    has_other_columns = columns is not None and sheet.width > 3 and has_unit(quantity, links.heading)
+    unit = find_common_unit(quantity, [links.heading] if has_other_columns else headings)
+    factor = quantity.find_factor(unit or "")
     try:
         values = _parse_links(links, quantity, factor, sheet.separator, decimal)
     except MissingUnitError as error:
         raise ValueError(f"{error}{_explain_missing_unit(quantity, ' ; '.join(headings))}") from error
-    if quantity is LATENCIES and are_round_trips(links.heading, sheet.notes):
+    if quantity is TIMES and are_round_trips(links.heading, sheet.notes):
         warnings.warn(
             f"{path.name} has round-trip times; half of each is used as the one-way latency", Notice, stacklevel=2
         )
@@ -147,7 +128,7 @@ def _parse_links(
 
 def _explain_missing_unit(quantity: Quantity, headings: str) -> str:
     """Return the end of the error for a number without a unit."""
-    if len(quantity.find_factors(headings)) > 1:
+    if list_units(quantity, headings):
         return "; the header and the titles name several units: keep one, or add the unit to each number"
     if quantity is RATES and explain_bytes(headings):
         return explain_bytes(headings)

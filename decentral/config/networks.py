@@ -1,7 +1,6 @@
 """The keys by which `clock` and `transport.emulate` describe a network: values, matrices, links, or a preset's name."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -9,15 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, PrivateAttr
+from pydantic_core import PydanticCustomError
 
 from decentral.config.matrix_source import Matrix, MatrixSource
 from decentral.config.section import Section
 from decentral.config.text_spellings import DECIMAL_SIGNS
 from decentral.config.topology import Topology
+from decentral.config.units import RATES, TIMES, Quantity, parse_quantity
 from decentral.errors import ConfigError, locate_at, suggest_name
-
-if TYPE_CHECKING:
-    from decentral.config.link_matrices import Quantity
 
 GRAPH = "graph"
 """Value of `network` that makes the experiment's `topology` the network."""
@@ -84,16 +82,19 @@ class LinkTable:
         return min(self.rates[sender][receiver], self.rates[sender][sender], self.rates[receiver][receiver])
 
 
-def _parse_value(key: str, raw: Any) -> Any:
-    """Convert a text such as 100mbit or 10ms to a number, and `unlimited` to None; the field refuses other texts."""
-    with suppress(ConfigError):
-        if isinstance(raw, str) and (value := _read_value(raw, _find_quantity(key))) is not None:
-            return None if value == inf else value
-    return raw
+def _parse_value(quantity: Quantity, raw: Any) -> Any:
+    """Convert a text such as 100mbit or 10ms to a number, and `unlimited` to None."""
+    if not isinstance(raw, str):
+        return raw
+    try:
+        value = parse_quantity(raw, quantity, 1.0)
+    except ValueError as error:
+        raise PydanticCustomError("quantity", "{required}", {"required": str(error)}) from error
+    return None if value == inf else value
 
 
-Bandwidth = Annotated[Annotated[float, Field(gt=0)] | None, BeforeValidator(partial(_parse_value, "rates"))]
-Latency = Annotated[float, Field(ge=0), BeforeValidator(partial(_parse_value, "latencies"))]
+Bandwidth = Annotated[Annotated[float, Field(gt=0)] | None, BeforeValidator(partial(_parse_value, RATES))]
+Latency = Annotated[float, Field(ge=0), BeforeValidator(partial(_parse_value, TIMES))]
 GraphName = str | dict[str, Any] | None
 Decimal = Literal["point", "comma"] | None
 
@@ -168,7 +169,8 @@ class LinkSettings(Section):
         Args:
             needs: called as needs(key, i, j); tells whether the link between two nodes takes a value from that key.
         """
-        from decentral.config.link_matrices import find_gaps, is_value
+        from decentral.config.link_matrices import find_gaps
+        from decentral.config.link_tables.cells import is_value
 
         sources = {"rates": self.rates, "latencies": self.latencies}
         files = {key: source for key, source in sources.items() if isinstance(source, str) and not is_value(source)}
@@ -290,29 +292,21 @@ class Network(LinkSettings):
         return None if self.network == ALL_PAIRS else self.network
 
 
-def _find_quantity(key: str) -> "Quantity":
-    from decentral.config.link_matrices import LATENCIES, RATES
-
-    return RATES if key == "rates" else LATENCIES
-
-
-def _read_value(text: str | None, quantity: "Quantity") -> float | None:
-    from decentral.config.link_matrices import read_matrix
-
-    return read_matrix([[None, text], [None, None]], quantity, 2)[0][1]
-
-
 def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path, decimal: str | None) -> Matrix:
     """Read a matrix. One value is the bandwidth of each uplink, or the latency of each link."""
-    from decentral.config.link_matrices import AmbiguousNumberError, is_value, read_matrix
+    from decentral.config.link_matrices import read_matrix
+    from decentral.config.link_tables.cells import AmbiguousNumberError, Entry, is_value, parse_cell
 
-    quantity = _find_quantity(key)
+    quantity = RATES if key == "rates" else TIMES
     if isinstance(source, str) and not is_value(source):
         if not Path(source).suffix and not (folder / source).is_file():
             hint = suggest_name(source, [*PRESETS, GRAPH])
             raise ConfigError(f"found {source!r}; required: {quantity.example}, a CSV file, or a preset{hint}")
     elif source is None or isinstance(source, str):
-        value = _read_value(source, quantity)
+        try:
+            value = parse_cell(Entry(source or "", f"`{key}`"), quantity, 1.0, None, is_own=False)
+        except ValueError as error:
+            raise ConfigError(str(error)) from error
         on, off = (value, None) if key == "rates" else (None, value)
         return [[on if i == j else off for j in range(nodes)] for i in range(nodes)]
     try:

@@ -22,6 +22,9 @@ from decentral.topology.schedule import AperiodicSchedule, CyclicSchedule, Topol
 from decentral.topology.topology import Topology
 from decentral.topology.user_weights import collect_weight_warnings
 
+SYMMETRIC_WEIGHTS = ("metropolis", "fastest")
+"""Weights that only an undirected graph has."""
+
 MAX_ROWS = 20_000_000
 """Limit of the rows of all matrices that a cyclic schedule stores."""
 
@@ -47,7 +50,12 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
         ConfigError: the graphs are not valid, or do not permit what the section requires.
     """
     weights = section.weights or raw.weights or "metropolis"
-    raw = simplify_graphs(raw, nodes, weights, keeps_partial_links=True)
+    undirected_for = ""
+    if weights in SYMMETRIC_WEIGHTS:
+        undirected_for = f"{weights} weights"
+    elif section.schedule.name != "static" and weights != "given":  # given weights may differ between the directions
+        undirected_for = f"the schedule {section.schedule.name}"
+    raw = simplify_graphs(raw, nodes, undirected_for, keeps_partial_links=True)
 
     def weigh(graph: nx.Graph) -> MixingMatrix:
         return scale_matrix(build_mixing_matrix(graph, weights), section.scaling)

@@ -16,6 +16,9 @@ LINK_ATTRIBUTES = ("rate", "latency")
 FAULT = "link fault"
 """Attribute of a graph that describes its first invalid bandwidth or latency."""
 
+DOUBT = "link doubt"
+"""Attribute of a graph without latencies that describes lengths without a unit. Only a network is refused for it."""
+
 MAX_NAMED_EDGES = 3
 
 LinkMatrices = tuple[NDArray[np.float64], NDArray[np.float64]]

@@ -132,7 +132,7 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
         if raw is not None:
             link_keys = {**raw.link_keys, **link_keys}
             raw = RawTopology(raw.graphs[:1], "the graph of auto", file=raw.file, link_keys=link_keys)
-            (graph,) = prepare_graphs(raw, nodes)
+            (graph,) = prepare_graphs(replace(raw, predates_checks=section.predates_checks), nodes, "streams")
         file, network = options.pop("file", None), Network(**options)
         network._path = section.path
         network = network.as_predating_checks() if section.predates_checks else network
@@ -274,7 +274,8 @@ def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> Ra
         file_graph = _read_data_file(path, section.options, section.path)
         if file_graph.direction_doubt and not section.predates_checks:
             raise ConfigError(f"{source}: {file_graph.direction_doubt}", section.path)
-        return RawTopology([file_graph.graph], source, warnings=remarks, file=file_graph, link_keys=link_keys)
+        raw = RawTopology([file_graph.graph], source, warnings=remarks, file=file_graph, link_keys=link_keys)
+        return replace(raw, predates_checks=section.predates_checks)
     module = _execute_file(path, section.path)
     section, link_keys = take_link_keys(section, read_signature(get_function(module, "build", section.path)).parameters)
     raw = _build_from_module(module, source, section, nodes, folder)
@@ -283,7 +284,7 @@ def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> Ra
         # Run it again as another process would, with the seeds that the file sets.
         again = _build_from_module(_execute_file(path, section.path), source, section, nodes, folder)
         _check_same_edges(raw, again)
-    return replace(raw, warnings=remarks, link_keys=link_keys)
+    return replace(raw, warnings=remarks, link_keys=link_keys, predates_checks=section.predates_checks)
 
 
 def _build_from_module(

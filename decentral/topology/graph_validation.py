@@ -12,7 +12,7 @@ from typing import Any
 import networkx as nx
 
 from decentral.errors import ConfigError
-from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES
+from decentral.topology.edge_links import DOUBT, FAULT, LINK_ATTRIBUTES
 
 MAX_EDGES = 20_000_000
 
@@ -135,8 +135,7 @@ def _normalize_graph(graph: nx.Graph) -> nx.Graph:
     for i, j, data in sorted(oriented, key=itemgetter(0, 1)):
         weight = {} if data.get("weight") is None else {"weight": float(data["weight"])}
         plain.add_edge(i, j, **weight, **{key: data[key] for key in LINK_ATTRIBUTES if key in data})
-    if FAULT in graph.graph:
-        plain.graph[FAULT] = graph.graph[FAULT]
+    plain.graph.update({key: graph.graph[key] for key in (FAULT, DOUBT) if key in graph.graph})
     nx.set_node_attributes(plain, _positions(graph), "pos")
     nx.set_node_attributes(plain, {int(i): str(name) for i, name in graph.nodes(data="name") if name}, "name")
     return plain

@@ -14,7 +14,7 @@ from decentral.errors import ConfigError, locate_at
 from decentral.topology import gallery
 from decentral.topology.auto.request import AUTO
 from decentral.topology.builder import merge_links
-from decentral.topology.edge_links import FAULT, check_link_files, read_edge_links
+from decentral.topology.edge_links import DOUBT, FAULT, check_link_files, read_edge_links
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.link_keys import BANDWIDTH
 from decentral.topology.raw_topology import prepare_graphs
@@ -93,8 +93,12 @@ def find_network_graph(
     else:
         topology = _select_topology(section)
         graph = _load_topology(topology, nodes, folder)
-        with locate_at(topology.path):
+        try:
             read_edge_links(graph)  # refuses invalid values, and edges that lack a bandwidth which others have
+        except ConfigError as error:
+            raise ConfigError(_name_keys(str(error), topology), topology.path) from error
+    if DOUBT in graph.graph and not section.model_fields_set & {"latency_s", "latencies", "preset"}:
+        raise ConfigError(_name_keys(graph.graph[DOUBT], _select_topology(section)), _select_topology(section).path)
     if nodes > MAX_NODES:
         raise ConfigError(
             f"found {nodes:,} nodes; a network given as a graph may have at most {MAX_NODES:,}: set it to {ALL_PAIRS}",
@@ -106,6 +110,11 @@ def find_network_graph(
 def name_network(section: LinkSettings) -> str:
     """Return the name in tables of the graph that is a section's network."""
     return _select_topology(section).short_name
+
+
+def _name_keys(advice: str, topology: config.Topology) -> str:
+    """Return advice on the keys of `topology` for the section that names this graph, which may be `clock.network`."""
+    return advice.replace("`topology.", f"`{format_key_path(topology.path)}.")
 
 
 def _require_all_rates(section: LinkSettings, graph: nx.Graph) -> None:

@@ -3,18 +3,16 @@
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import networkx as nx
 
-from decentral.errors import Notice, find_stack_level
-from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES
+from decentral.errors import ConfigError, Notice, find_stack_level
+from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES, name_edge
 from decentral.topology.files.file_graph import FileGraph, list_attributes, merge_parallel_edges
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.link_keys import LinkKeys
 from decentral.topology.node_labels import number_graphs, number_turn
-
-SYMMETRIC_WEIGHTS = ("metropolis", "fastest")
-"""Weights that only an undirected graph has."""
 
 
 @dataclass(frozen=True)
@@ -28,17 +26,19 @@ class RawTopology:
     warnings: Sequence[Warning] = ()  # to issue once the graphs are valid
     file: FileGraph | None = None  # of a data file, whose reader has numbered the nodes unless they look like a slip
     link_keys: LinkKeys = field(default_factory=dict)
+    predates_checks: bool = False  # as in the section that names the graphs
 
 
 def simplify_graphs(
-    raw: RawTopology, nodes: int, weights: str | None = None, *, keeps_partial_links: bool = False
+    raw: RawTopology, nodes: int, undirected_for: str = "", *, keeps_partial_links: bool = False
 ) -> RawTopology:
     """Number the nodes, count parallel edges once, and give the edges their `rate` and `latency` as floats.
 
-    For symmetric weights, the two directions of a link count once too. Each change adds a notice to the result's
-    warnings.
+    Each change adds a notice to the result's warnings.
 
     Args:
+        undirected_for: what needs an undirected graph, such as `spanning trees`. A directed graph in which each link
+            goes both ways then counts as one.
         keeps_partial_links: False to leave out what other programs' attributes give, unless they give all bandwidths.
 
     Raises:
@@ -62,20 +62,21 @@ def simplify_graphs(
         if simple is not None:
             remarks += filter(None, [simple.to_warning(raw.source, used, names_attributes=raw.file is not None)])
         is_two_way = isinstance(graph, nx.DiGraph) and all(graph.has_edge(j, i) for i, j in graph.edges)
-        if is_two_way and weights in SYMMETRIC_WEIGHTS:
+        if is_two_way and undirected_for:
             graph = nx.Graph(graph)
-            remarks.append(Notice(f"{raw.source}: each link goes both ways, so it is undirected for {weights} weights"))
+            remarks.append(Notice(f"{raw.source}: each link goes both ways, so it is undirected for {undirected_for}"))
         graphs.append(graph)
     remarks += [Notice(f"{raw.source}: {link_note}")] if link_note else []
     return replace(raw, graphs=graphs, warnings=remarks)
 
 
 def prepare_graphs(
-    raw: RawTopology, nodes: int, *, keeps_partial_links: bool = False, warns: bool = True
+    raw: RawTopology, nodes: int, undirected_for: str = "", *, keeps_partial_links: bool = False, warns: bool = True
 ) -> list[nx.Graph]:
     """Simplify and validate graphs that need no mixing weights, and then issue the notices of what has changed.
 
     Args:
+        undirected_for: as for `simplify_graphs`; a link that goes one way only is then refused.
         keeps_partial_links: as for `simplify_graphs`.
         warns: False to issue no notices.
 
@@ -86,7 +87,9 @@ def prepare_graphs(
     Raises:
         ConfigError: a graph is invalid, or the keys `bandwidth` or `latency` do not fit it.
     """
-    raw = simplify_graphs(raw, nodes, keeps_partial_links=keeps_partial_links)
+    raw = simplify_graphs(raw, nodes, undirected_for, keeps_partial_links=keeps_partial_links)
+    if undirected_for:
+        _require_undirected(raw, undirected_for)
     if raw.turn_graph is not None or len(raw.graphs) == 1:
         graphs = [validate_graph(raw.graphs[0], nodes, raw.source)]
     else:
@@ -96,6 +99,16 @@ def prepare_graphs(
     return graphs
 
 
+def _require_undirected(raw: RawTopology, purpose: str) -> None:
+    for graph in raw.graphs:
+        if isinstance(graph, nx.DiGraph):
+            i, j = next((i, j) for i, j in graph.edges if not graph.has_edge(j, i))
+            raise ConfigError(
+                f"{raw.source} is directed, and has the edge {name_edge(graph, i, j)} one way only; {purpose} use each "
+                "edge in both directions: add the way back, or give an undirected graph"
+            )
+
+
 def _attach_links(graph: nx.Graph, raw: RawTopology, keeps_partial: bool) -> tuple[nx.Graph, str, frozenset[str]]:
     """Return the graph with its links' values, a note if a unit was assumed, and the attributes that were read."""
     has_node_data = any(data.keys() - {"pos", "name"} for data in graph.nodes.values())
@@ -103,11 +116,12 @@ def _attach_links(graph: nx.Graph, raw: RawTopology, keeps_partial: bool) -> tup
         return graph, "", frozenset()
     from decentral.topology.link_attributes import attach_links  # which loads the readers of units
 
-    linked = attach_links(graph, raw.link_keys)
-    if not (keeps_partial or raw.link_keys or linked.is_complete):
-        linked = attach_links(graph, {}, LINK_ATTRIBUTES)
+    attach = partial(attach_links, graph, is_file=raw.file is not None, predates_checks=raw.predates_checks)
+    linked = attach(raw.link_keys)
+    if not (keeps_partial or raw.link_keys or linked.is_complete or linked.is_implausible):
+        linked = attach({}, LINK_ATTRIBUTES)
         is_rated = any("rate" in data for data in linked.graph.edges.values())
         if raw.file is not None and not linked.is_complete and (is_rated or FAULT in linked.graph.graph):
-            return attach_links(graph, {}, ()).graph, "", frozenset()
+            return attach({}, ()).graph, "", frozenset()
     is_plain = not linked.used or (raw.file is None and linked.used <= {*LINK_ATTRIBUTES})
     return linked.graph, "" if is_plain else linked.note, linked.used

@@ -7,8 +7,8 @@
     python launch/netlab clean                                                remove the remains of a killed lab
 
 Hosts are network namespaces named host0, host1, ..., each connected to a switch by a traffic-shaped uplink. The lab
-needs root, and Linux with `ip` and `tc` (Debian's iproute2); it does not use netem. It needs only Python's standard
-library, and decentral if you give a matrix of bandwidths or latencies.
+needs root, and Linux with `ip` and `tc` (Debian's iproute2); it does not use netem. Run it with a Python that has
+decentral.
 
 Exit codes: the command's own (of the host that failed first), 2 bad input, 3 the machine cannot create a lab, 130
 interrupted.

@@ -1,20 +1,24 @@
-"""What every host's cable does: rate, latency, jitter, loss, and when it is pulled. Units as `tc` writes them."""
+"""What every host's cable does: rate, latency, jitter, loss, and when it is pulled."""
 
 import os
 import re
+import sys
 from dataclasses import dataclass, field
 from itertools import permutations
 from math import inf
 
-from faults import BAD_INPUT, LabError
+from faults import BAD_INPUT, MISSING_ENVIRONMENT, LabError
 
-_BITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
-_SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
+try:
+    from decentral.config.matrix_source import Matrix, MatrixSource
+    from decentral.config.units import RATES, SHARES, TIMES, Quantity, parse_option
+    from decentral.errors import ConfigError
+except ModuleNotFoundError:
+    sys.stderr.write(f"netlab: no decentral for {sys.executable}; run netlab with the Python that has it\n")
+    sys.exit(MISSING_ENVIRONMENT)
+
 _SLOWEST_BIT_S, _FASTEST_BIT_S = 8e3, 1e11
 _LONGEST_S = 60.0
-_NUMBER = r"(\d+(?:\.\d+)?)"
-
-Matrix = list[list[float | None]]
 
 
 @dataclass(frozen=True)
@@ -90,7 +94,7 @@ class Link:
 
 def rate(text: str) -> float:
     """`100mbit` in bits per second."""
-    value = _read("--rate", text, _BITS, "a bandwidth such as 100mbit or 1gbit (bit, kbit, mbit, gbit)")
+    value = _read("--rate", text, RATES)
     if not _SLOWEST_BIT_S <= value <= _FASTEST_BIT_S:
         raise LabError(f"--rate {text}: must lie between 8kbit and 100gbit", BAD_INPUT)
     return value
@@ -98,7 +102,7 @@ def rate(text: str) -> float:
 
 def duration(option: str, text: str) -> float:
     """`10ms` in seconds."""
-    value = _read(option, text, _SECONDS, "a time such as 10ms or 0.5s (us, ms, s)")
+    value = _read(option, text, TIMES)
     if value > _LONGEST_S:
         raise LabError(f"{option} {text}: at most {_LONGEST_S:g}s", BAD_INPUT)
     return value
@@ -111,18 +115,14 @@ def is_matrix(text: str | None) -> bool:
 
 def matrix(option: str, text: str, hosts: int) -> Matrix:
     """`--rate` or `--latency` as `[[1gbit, 10mbit], [10mbit, 1gbit]]`, as the diagonal alone, or as a CSV file."""
-    try:
-        from decentral.config.link_matrices import LATENCIES, RATES, find_gaps, read_matrix
-        from decentral.config.matrix_source import MatrixSource
-        from decentral.errors import ConfigError
-    except ImportError as error:
-        raise LabError(f"{option}: reading a matrix needs decentral; run the lab with a Python that has it") from error
+    from decentral.config.link_matrices import find_gaps, read_matrix
+
     source: MatrixSource = text
     if text.lstrip().startswith("["):
         rows = [[cell.strip(" \n'\"") for cell in row.split(",")] for row in re.findall(r"\[([^][]*)\]", text)]
         source = [*rows[0]] if len(rows) == 1 else [[*row] for row in rows]
     try:
-        values = read_matrix(source, RATES if option == "--rate" else LATENCIES, hosts)
+        values = read_matrix(source, RATES if option == "--rate" else TIMES, hosts)
     except ConfigError as error:
         raise LabError(f"{option}: {error}", BAD_INPUT) from error
     if isinstance(source, str) and (gaps := find_gaps(values)):
@@ -140,7 +140,7 @@ def matrix(option: str, text: str, hosts: int) -> Matrix:
 
 def share(text: str) -> float:
     """`0.1%` as a number from 0 to below 1."""
-    value = _read("--loss", text, {"%": 0.01}, "a percentage such as 0.1%")
+    value = _read("--loss", text, SHARES)
     if value >= 1:
         raise LabError(f"--loss {text}: must be below 100%; to disconnect a host use --cut HOST@TIME", BAD_INPUT)
     return value
@@ -152,12 +152,12 @@ def cut(text: str) -> Cut:
     if found is None:
         raise LabError(f"--cut {text}: must be HOST@TIME or HOST@TIME+TIME, such as 3@20s+5s", BAD_INPUT)
     pause = found[3] or found[4]
-    at_s, for_s = (part and _read("--cut", part, _SECONDS, "times such as 20s") for part in (found[2], pause))
+    at_s, for_s = (part and _read("--cut", part, TIMES) for part in (found[2], pause))
     return Cut(int(found[1]), float(at_s or 0), None if for_s is None else float(for_s))
 
 
-def _read(option: str, text: str, units: dict[str, float], wanted: str) -> float:
-    found = re.fullmatch(_NUMBER + "(" + "|".join(map(re.escape, units)) + ")", text.strip().lower())
-    if found is None:
-        raise LabError(f"{option} {text}: must be {wanted}", BAD_INPUT)
-    return float(found[1]) * units[found[2]]
+def _read(option: str, text: str, quantity: Quantity) -> float:
+    try:
+        return parse_option(option, text, quantity)
+    except ConfigError as error:
+        raise LabError(str(error), BAD_INPUT) from error

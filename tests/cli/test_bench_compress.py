@@ -78,8 +78,8 @@ def test_a_table_of_some(decentral: Command) -> None:
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (("--parameters", "10G"), "--parameters: found '10G'; required: a number from 1 to 4294967295, such as 500k"),
-        (("--parameters", "0"), "--parameters: found '0'; required"),
+        (("--parameters", "10G"), "--parameters 10G: must be a number of parameters such as"),
+        (("--parameters", "0"), "--parameters 0: must be"),
         (("--dtype", "bf16"), "--dtype: found 'bf16'; required: float32 or float64"),
         (("--device", "gpu"), "--device: found 'gpu'; required: auto, cpu, cuda or cuda:N"),
         (("--only", "sing"), "--only: unknown name 'sing'; did you mean 'sign'?"),

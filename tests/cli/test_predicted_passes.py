@@ -46,7 +46,7 @@ def test_the_experiments_own_model_gets_a_table(small: Path, decentral: Command)
     ("options", "words"),
     [
         (("--parameters", "1e9", "--link", "1gbit"), "without --link BANDWIDTH and --compute TIME"),
-        (("--parameters", "nan", "--link", "1gbit", "--compute", "1s"), "required: a number from 1"),
+        (("--parameters", "nan", "--link", "1gbit", "--compute", "1s"), "must be a number of parameters"),
         (("--parameters", "1e9", "--link", "1gbit", "--compute", "1s"), "is for asynchronous `streaming`"),
     ],
 )

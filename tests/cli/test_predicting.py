@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from decentral.cli.predicted_steps import _ms
-from decentral.cli.units import parse_duration, parse_rate
 from tests.cli.conftest import Command
 
 METHODS = """
@@ -97,13 +96,13 @@ def test_without_a_link_nothing_is_predicted(decentral: Command, small: Path) ->
     [
         (
             ["--link", "100m"],
-            "--link 100m: must be a bandwidth such as 100mbit or 1gbit (bit, kbit, mbit, gbit), above",
+            "--link 100m: must be a bandwidth such as 100mbit",
         ),
         (["--link", "0mbit"], "--link 0mbit: must be a bandwidth"),
         (["--link", "-1mbit"], "--link -1mbit: must be a bandwidth"),
         (["--link", "1e400mbit"], "--link 1e400mbit: must be a bandwidth"),
-        (["--link", "1mbit", "--latency", "5"], "--latency 5: must be a time such as 10ms or 0.5s (us, ms, s)"),
-        (["--link", "1mbit", "--compute", "0ms"], "--compute 0ms: must be a time such as 10ms or 0.5s (us, ms, s), ab"),
+        (["--link", "1mbit", "--latency", "5"], "--latency 5: must be a time such as 10ms"),
+        (["--link", "1mbit", "--compute", "0ms"], "--compute 0ms: must be a time such as 10ms, at least"),
         (["--latency", "1ms"], "--latency given without --link BANDWIDTH"),
         (["--compute", "1ms"], "--compute given without --link BANDWIDTH"),
         (["--link", "none", "--latency", "1ms"], "--latency with --link none"),
@@ -113,10 +112,3 @@ def test_nonsense_is_refused_in_one_line(decentral: Command, small: Path, option
     result = decentral("explain", str(small), *options)
     assert result.code == 2
     assert result.line.startswith(line)
-
-
-def test_rates_and_times_in_their_units() -> None:
-    assert [parse_rate("--link", text) for text in ("100mbit", "1.5Gbit", "8bit")] == [1e8, 1.5e9, 8]
-    assert (parse_duration("--latency", "10ms"), parse_duration("--latency", "0.5s")) == (0.01, 0.5)
-    assert parse_duration("--latency", "20us") == pytest.approx(2e-5)
-    assert parse_duration("--latency", "0ms", zero=True) == 0

@@ -2,7 +2,8 @@
 
 from math import inf
 
-from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix, read_matrix
+from decentral.config.link_matrices import describe_matrix, read_matrix
+from decentral.config.units import RATES, TIMES
 from tests.data.files import fault
 from tests.support.combinations import for_each_row
 
@@ -29,7 +30,7 @@ def test_a_file_is_read_as_it_was_meant(tmp_path, form):
 
 
 def test_lists_have_directions_and_may_be_the_diagonal():
-    assert read_matrix([["1ms", 0.5], ["20 ms", None]], LATENCIES, 2) == [[None, 0.5], [0.02, None]]
+    assert read_matrix([["1ms", 0.5], ["20 ms", None]], TIMES, 2) == [[None, 0.5], [0.02, None]]
     assert read_matrix([[None, "inf"], [8, 1e6]], RATES, 2) == [[None, inf], [8, 1e6]]
     assert read_matrix(["1gbit", 5e6], RATES, 2) == [[1e9, None], [None, 5e6]]
     assert describe_matrix([[1e9, 1e7], [2e7, 1e9]], RATES) == "links of 10 to 20 Mbit/s, uplinks of 1000 Mbit/s"
@@ -39,7 +40,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
     ("content", "told"),
     [
         (",100\n100,\n", "found '100' in line 1; required: a bandwidth such as 100mbit; add the unit"),
-        ("MB/s,a,b\na,,100\nb,,\n", "MB/s may mean bits or bytes"),
+        ("MBps,a,b\na,,100\nb,,\n", "MBps may mean bits or bytes"),
         (",100MBps\n1gbit,\n", "found '100MBps' in line 1; required: a bandwidth"),
         (",10ms\n1gbit,\n", "found '10ms'"),
         (",a,c\na,,1gbit\nb,,\n", "found no column 'b'"),
@@ -59,9 +60,9 @@ def test_what_is_unclear_is_refused_with_its_place(tmp_path, content, told):
 
 def test_the_name_of_a_region_is_no_unit(tmp_path):
     (tmp_path / "far.csv").write_text("Delays of us-east-1\nus,eu\n0,40\n40,0\n")
-    assert "add the unit" in fault(read_matrix, "far.csv", LATENCIES, 2, tmp_path)
+    assert "add the unit" in fault(read_matrix, "far.csv", TIMES, 2, tmp_path)
     (tmp_path / "far.csv").write_text("latency_ms,us,eu\nus,0,40\neu,40,0\n")
-    assert read_matrix("far.csv", LATENCIES, 2, tmp_path) == [[None, 0.04], [0.04, None]]
+    assert read_matrix("far.csv", TIMES, 2, tmp_path) == [[None, 0.04], [0.04, None]]
 
 
 def test_a_missing_file_and_lists_of_another_size_are_refused(tmp_path):

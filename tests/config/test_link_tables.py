@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from decentral.config.link_matrices import LATENCIES, RATES, Quantity, read_matrix
+from decentral.config.link_matrices import read_matrix
 from decentral.config.matrix_source import Matrix
 from decentral.config.networks import Network
+from decentral.config.units import RATES, TIMES, Quantity
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
 from tests.data.files import fault
@@ -148,19 +149,19 @@ def test_bytes_of_iperf_are_powers_of_1024():
     ],
 )
 def test_round_trips_are_halved_if_the_table_says_so(tmp_path, top, one_way_ms):
-    assert read(tmp_path, f"{top},east,west\neast,,70\nwest,70,\n", LATENCIES, 2)[0][1] == one_way_ms
+    assert read(tmp_path, f"{top},east,west\neast,,70\nwest,70,\n", TIMES, 2)[0][1] == one_way_ms
 
 
 def test_one_list_has_rates_and_latencies(tmp_path):
     text = "from,to,Mbit/s,jitter (ms),rtt (ms)\na,b,1900,1,3800\na,c,50.5,2,101\nb,c,40,3,80\n"
     assert read(tmp_path, text) == LINKS
-    assert read(tmp_path, text, LATENCIES) == LINKS
+    assert read(tmp_path, text, TIMES) == LINKS
 
 
 @for_each_row(
     ("text", "quantity", "told"),
     [
-        ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", LATENCIES, "has round-trip times; half of each"),
+        ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", TIMES, "has round-trip times; half of each"),
         ("from,to,Mbit/s\nb,a,1\nb,c,2\na,c,3", RATES, "nodes 0 to 2 are b, a, c"),
     ],
 )
@@ -179,16 +180,16 @@ def test_a_line_says_what_was_assumed(tmp_path, text, quantity, told):
         ("host,up (Mbit/s),down (Mbit/s)\na,1,2\nb,3,4\nc,5,6", RATES, "several columns that may hold a bandwidth"),
         ("host,Mbit/s\na,#DIV/0!\nb,50\nc,10", RATES, "found '#DIV/0!' in line 2"),
         ("host,Mbit/s\na,1\nb,2\nc,3\ntotal,6", RATES, "found bandwidths of 4 hosts"),
-        ("host,ms\na,1\nb,2\nc,3", LATENCIES, "found one value for each host"),
+        ("host,ms\na,1\nb,2\nc,3", TIMES, "found one value for each host"),
         ("from,to,ms\na,b,1\na,c,2", RATES, "found no column with a bandwidth"),
         ("from,to,Mbit/s\na,b,failed\na,c,2\nb,c,3", RATES, "found 'failed' in line 2"),
         ("from,to,Mbit/s\na,b,1\na,c,2\nb,d,3", RATES, "with 4 nodes (a, b, c, d); required: 3"),
         ("from,to,Mbit/s\na,b,1\na,c,2\na,b,3", RATES, "from a to b in line 2 and, with another value, in line 4"),
-        ("ms,a,b,c,d\na,,1,2,3\nb,,,4,5\nc,,,,6\nd,,,,", LATENCIES, "delete the others; named columns may stay"),
-        ("ms,a,b,d,e\na,,1,2,3\nb,,,4,5\nc,6,7,8,9", LATENCIES, "found no column 'c'"),
-        ("ms,a,b,c,a\na,,1,2,3\nb,,,4,5\nc,6,7,,9", LATENCIES, "found the name 'a' twice"),
+        ("ms,a,b,c,d\na,,1,2,3\nb,,,4,5\nc,,,,6\nd,,,,", TIMES, "delete the others; named columns may stay"),
+        ("ms,a,b,d,e\na,,1,2,3\nb,,,4,5\nc,6,7,8,9", TIMES, "found no column 'c'"),
+        ("ms,a,b,c,a\na,,1,2,3\nb,,,4,5\nc,6,7,,9", TIMES, "found the name 'a' twice"),
         ("Rates in Gbit/s\nMbit/s,a,b,c\na,,1,2\nb,,,3\nc,,,", RATES, "name several units"),
-        ("# measured with ping\nms,a,b,c\na,,1,2\nb,,,3\nc,,,", LATENCIES, "whether the times are round trips"),
+        ("# measured with ping\nms,a,b,c\na,,1,2\nb,,,3\nc,,,", TIMES, "whether the times are round trips"),
     ],
 )
 def test_what_can_be_read_in_two_ways_is_refused_with_its_cause(tmp_path, text, quantity, told):

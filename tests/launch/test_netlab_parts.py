@@ -23,15 +23,16 @@ Part = Callable[[str], ModuleType]
 
 
 @for_each_row(
-    ("text", "bits"), [("100mbit", 1e8), ("1gbit", 1e9), ("1.5Mbit", 1.5e6), ("64kbit", 64e3), ("8000bit", 8e3)]
+    ("text", "bits"),
+    [("100mbit", 1e8), ("1gbit", 1e9), ("1.5Mbit", 1.5e6), ("64kbit", 64e3), ("8000bit", 8e3), ("100mbps", 1e8)],
 )
 def test_rates_are_bits_per_second(part: Part, text: str, bits: float) -> None:
+    """`tc` itself reads 100mbps as megabytes: an eightfold surprise."""
     assert part("link").rate(text) == bits
 
 
-@for_each(text=["100", "100mbps", "100mb", "-1mbit", "mbit", "1kbit", "1e3mbit", "200gbit"])
+@for_each(text=["100", "100MBps", "100mb", "-1mbit", "mbit", "1kbit", "200gbit"])
 def test_another_rate_is_refused_by_its_name(part: Part, text: str) -> None:
-    """`tc` itself reads 100mbps as megabytes: an eightfold surprise."""
     with pytest.raises(part("faults").LabError, match=f"--rate {text}: ") as refused:
         part("link").rate(text)
     assert refused.value.code == 2

@@ -121,7 +121,7 @@ def test_missing_bandwidths_are_refused_only_when_they_are_needed(tmp_path: Path
     [
         ({"bandwidth": 10}, "without a known unit; name it, such as `topology.bandwidth.unit: mbit`"),
         ({"rate": "fast"}, "found 'fast' as `rate` at the edge 0-1"),
-        ({"rate": "5MB/s"}, "may mean bits or bytes"),
+        ({"rate": "5MBps"}, "may mean bits or bytes"),
         ({"capacity": 0}, "found '0' as `capacity`"),
         ({"rate": 1, "latency": -1}, "found '-1' as `latency`"),
         ({"latency": 1}, "found no bandwidth at 1 of 1 edges"),

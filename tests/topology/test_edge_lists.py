@@ -131,7 +131,7 @@ edge [ source 0 target 1 value 3 ] edge [ source 1 target 2 value 1 ] ]"""
     [
         ("a.txt", "0 1\n1 0\n1 2\n2 1\n0 1\n2 2\n", "1 repeated edge, 1 self-loop"),
         ("a.txt", "0 1 {'color': 'red'}\n1 0 {'color': 'red'}\n1 2\n2 1\n", "attribute color of the edges"),
-        ("a.csv", "source,target,km,,km2\n0,1,5\n1,0,6\n1,2,7\n2,1,8\n", "columns km, km2"),
+        ("a.csv", "source,target,hops,,km2\n0,1,5\n1,0,6\n1,2,7\n2,1,8\n", "columns hops, km2"),
         ("a.gml", GML, "attribute value of the edges"),
         ("a.graphml", GRAPHML.format(ONE + ONE), "1 further graph"),
         (

@@ -2,16 +2,12 @@
 
 import re
 from collections.abc import Sequence
-from functools import lru_cache
-from math import inf
 from typing import NamedTuple
 
-from decentral.config.link_tables.quantities import LATENCIES, RATES, Quantity, explain_bytes
-from decentral.config.text_spellings import AMBIGUOUS, MISSING, find_decimal_signs, is_number, parse_number
+from decentral.config.text_spellings import AMBIGUOUS, MISSING, find_decimal_signs
+from decentral.config.units import TIMES, UNLIMITED, Quantity, parse_quantity, split_amount
 
 _EMPTY = MISSING | {"\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}", "--", "x"}
-_UNLIMITED = ("inf", "infinity", "unlimited", "\N{INFINITY}")
-_AMOUNT = re.compile(r"([-+\N{MINUS SIGN}]?[.,]?\d[\d.,'’ ]*?(?:[eE][-+]?\d+)?) *([sS]?|[^\W\d][/a-zA-Z]+)")
 _ADDRESS = re.compile(r"\d{1,3}(?:\.\d{1,3}){3}")
 
 
@@ -29,25 +25,13 @@ class Links(NamedTuple):
     heading: str = ""  # what the header says of them, such as their unit
 
 
-class Amount(NamedTuple):
-    """A number and its unit, as they are written."""
-
-    number: str
-    unit: str
-
-
-@lru_cache(maxsize=1 << 16)  # each cell is looked at several times
-def split_amount(text: str) -> Amount | None:
-    """Return the number of a cell and the letters after it; None for any other text, also an IP address."""
-    match = _AMOUNT.fullmatch(text)
-    if match is None or _ADDRESS.fullmatch(text) or not is_number(match[1]):
-        return None
-    return Amount(match[1].replace("\N{MINUS SIGN}", "-").removeprefix("+"), match[2])
-
-
 def is_amount(text: str) -> bool:
     """Return whether a text is a number, with a unit or without, or says that there is no limit."""
-    return split_amount(text) is not None or text.lower() in _UNLIMITED
+    amount = split_amount(text)
+    if amount is None:
+        return text.lower() in UNLIMITED
+    is_name = len(amount.unit) == 1 and amount.unit not in "sS"  # such as 1a
+    return not (is_name or _ADDRESS.fullmatch(text))
 
 
 def is_empty(text: str) -> bool:
@@ -92,7 +76,9 @@ def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, given: st
     return "."
 
 
-def parse_cell(cell: Entry, quantity: Quantity, factor: float | None, decimal: str, *, is_own: bool) -> float | None:
+def parse_cell(
+    cell: Entry, quantity: Quantity, factor: float | None, decimal: str | None, *, is_own: bool
+) -> float | None:
     """Return the bits per second or seconds of a cell; None if it gives none.
 
     Args:
@@ -105,27 +91,14 @@ def parse_cell(cell: Entry, quantity: Quantity, factor: float | None, decimal: s
     """
     if is_empty(cell.text):
         return None
-    if quantity is RATES and cell.text.lower() in _UNLIMITED:
-        return inf
-    fault = f"found {cell.text[:40]!r} in {cell.where}; required: {quantity.example}"
     amount = split_amount(cell.text)
-    if amount is None or (amount.unit and quantity.find_factor(amount.unit) is None):
-        raise ValueError(fault + (explain_bytes(cell.text) if quantity is RATES else ""))
-    number = parse_number(amount.number, decimal)
-    if is_own and (number == 0 or quantity is LATENCIES):
+    if is_own and amount is not None and (quantity is TIMES or not amount.number.strip("0.,eE+-")):
         return None
-    if not 0 <= number < inf or (number == 0 and quantity is RATES):
-        raise ValueError(f"{fault}, above zero")
-    if amount.unit:
-        factor = quantity.find_factor(amount.unit)
-    if factor is None and number:
-        raise MissingUnitError(fault)
-    return number * (factor or 1.0)
+    try:
+        return parse_quantity(cell.text, quantity, factor, decimal)
+    except ValueError as error:
+        raise type(error)(f"found {cell.text[:40]!r} in {cell.where}; required: {error}") from error
 
 
 class AmbiguousNumberError(ValueError):
     """A number such as 1,250 may have a decimal separator, or one of thousands."""
-
-
-class MissingUnitError(ValueError):
-    """A number has no unit, and neither has its table."""

@@ -1,23 +1,27 @@
 """Tables with a line for each pair of nodes, or with a line for each host."""
 
-import re
 import warnings
 from collections.abc import Collection, Sequence
 
-from decentral.config.link_tables.cells import Entry, Links, is_amount, is_empty, is_value, split_amount
-from decentral.config.link_tables.names import (
+from decentral.config.link_tables.cells import Entry, Links, is_amount, is_empty, is_value
+from decentral.config.link_tables.headings import (
     HOST_WORDS,
-    are_names,
     find_roles,
+    has_name,
+    has_unit,
+    is_other_measure,
+    names_quantity,
+)
+from decentral.config.link_tables.names import (
+    are_names,
     is_numbering,
     simplify_name,
     to_node_name,
 )
-from decentral.config.link_tables.quantities import QUANTITIES, RATES, Quantity, is_unit
 from decentral.config.link_tables.sheets import Sheet
+from decentral.config.units import RATES, TIMES, Quantity, is_unit, split_amount
 from decentral.errors import Notice
 
-_OTHER_MEASURE = re.compile(r"jitter|loss|dev|std|transfer|interval|duration", re.IGNORECASE)
 _SHOWN_NAMES = 8
 
 
@@ -54,7 +58,7 @@ def _are_numbered_pairs(sheet: Sheet, columns: tuple[int, int], nodes: int) -> b
     numbers = list({*senders, *receivers})
     if not all(number.isdecimal() for number in numbers):
         return False
-    measures = [column for column, heading in enumerate(sheet.header) if _names_quantity(heading)]
+    measures = [column for column, heading in enumerate(sheet.header) if _is_measure(heading)]
     is_announced = sheet.has_headings and bool(measures) and {*measures}.isdisjoint(columns)
     if is_announced and not sheet.is_square(nodes):
         return len(numbers) == nodes or len({*senders}) < len(senders)  # else hosts, with a count of something
@@ -142,12 +146,12 @@ def is_host_list(sheet: Sheet, nodes: int) -> bool:
 def _announces_hosts(sheet: Sheet, nodes: int) -> bool:
     """Return whether the header names a column of rates or latencies, or a column of hosts beside one other."""
     if len(sheet.header) == 2 and sheet.header[0].lower() in HOST_WORDS:
-        return sheet.has_headings or _names_quantity(sheet.header[1])
+        return sheet.has_headings or _is_measure(sheet.header[1])
     if not sheet.has_headings:
         return False
     headings = sheet.header[1:]
-    has_name = any(quantity.has_name_in(heading) for quantity in QUANTITIES for heading in headings)
-    if not has_name and sum(map(_names_quantity, headings)) != 1:
+    is_named = any(has_name(quantity, heading) for quantity in (RATES, TIMES) for heading in headings)
+    if not is_named and sum(map(_is_measure, headings)) != 1:
         return False
     # Above a matrix, such words are a title that happens to have a field for each column.
     is_title = sheet.separator is None or len(sheet.header[0].split()) > 1
@@ -183,8 +187,8 @@ def _list_values_across(sheet: Sheet) -> list[str]:
     return values if all(map(is_amount, values)) else []
 
 
-def _names_quantity(heading: str) -> bool:
-    return any(quantity.has_name_in(heading) or quantity.has_unit_in(heading) for quantity in QUANTITIES)
+def _is_measure(heading: str) -> bool:
+    return names_quantity(RATES, heading) or names_quantity(TIMES, heading)
 
 
 def _find_unit(text: str) -> str:
@@ -218,15 +222,14 @@ def _choose_values(sheet: Sheet, name_columns: Collection[int], quantity: Quanti
             texts = [f"{text} {unit}".strip() for text, unit in zip(texts, units, strict=True)]
         if column not in name_columns and any(map(is_amount, texts)):
             columns[column] = texts
-    measures = [column for column in columns if not _OTHER_MEASURE.search(sheet.get_heading(column))]
+    measures = [column for column in columns if not is_other_measure(sheet.get_heading(column))]
     named = [
         column
         for column in measures
-        if quantity.has_name_in(sheet.get_heading(column))
-        or quantity.has_unit_in(sheet.get_heading(column))
+        if names_quantity(quantity, sheet.get_heading(column))
         or any(quantity.find_factor(_find_unit(text)) for text in columns[column])
     ]
-    candidates = named or [column for column in measures if not _names_quantity(sheet.get_heading(column))]
+    candidates = named or [column for column in measures if not _is_measure(sheet.get_heading(column))]
     if not candidates:
         raise ValueError(f"found no column with {quantity.example}; add one, with its unit in the header")
     if len(candidates) > 1:
@@ -240,7 +243,7 @@ def _choose_values(sheet: Sheet, name_columns: Collection[int], quantity: Quanti
     if not sheet.has_headings:
         return cells, " ".join(sheet.header)
     heading = sheet.get_heading(chosen)
-    return cells, heading if quantity.has_unit_in(heading) else f"{sheet.get_heading(0)} {heading}".strip()
+    return cells, heading if has_unit(quantity, heading) else f"{sheet.get_heading(0)} {heading}".strip()
 
 
 def _list_names(names: Sequence[str]) -> str:

@@ -4,9 +4,8 @@ import re
 from collections.abc import Sequence
 
 from decentral.config.link_tables.cells import Entry, Links, is_value
+from decentral.config.link_tables.headings import RECEIVER_WORDS, SENDER_WORDS
 from decentral.config.link_tables.names import (
-    RECEIVER_WORDS,
-    SENDER_WORDS,
     are_names,
     find_column,
     is_numbering,

@@ -1,4 +1,4 @@
-"""Names of nodes in a table of links, and the words by which a header names senders and receivers."""
+"""Names of nodes in a table of links."""
 
 import re
 from collections.abc import Sequence
@@ -6,10 +6,6 @@ from functools import lru_cache
 
 from decentral.config.link_tables.cells import is_amount, is_value
 from decentral.config.text_spellings import simplify_text
-
-HOST_WORDS = ("host", "hostname", "node", "rank", "name", "site", "machine", "worker", "id")
-SENDER_WORDS = ("from", "source", "src", "sender", "client", "origin")
-RECEIVER_WORDS = ("to", "target", "destination", "dest", "dst", "receiver", "server")
 
 
 @lru_cache(maxsize=1 << 14)  # each name is compared with all columns
@@ -46,16 +42,3 @@ def is_numbering(texts: Sequence[str]) -> bool:
     """Return whether texts are the numbers from 0 or from 1 on, in any order."""
     numbers = {*map(to_node_name, texts)}
     return any(numbers == {str(first + node) for node in range(len(texts))} for first in (0, 1))
-
-
-def find_roles(header: Sequence[str]) -> tuple[int, int] | None:
-    """Return the columns that a header names as senders and as receivers; None unless it names both."""
-    senders = []
-    receivers = []
-    for column, heading in enumerate(header):
-        words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", heading)}
-        if words.isdisjoint(RECEIVER_WORDS) and not words.isdisjoint(SENDER_WORDS):
-            senders.append(column)
-        if words.isdisjoint(SENDER_WORDS) and not words.isdisjoint(RECEIVER_WORDS):
-            receivers.append(column)
-    return (senders[0], receivers[0]) if senders and receivers else None

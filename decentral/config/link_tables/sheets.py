@@ -11,15 +11,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from decentral.config.link_tables.cells import is_amount, is_value
+from decentral.config.link_tables.headings import HOST_WORDS, find_roles
 from decentral.config.link_tables.names import (
-    HOST_WORDS,
     are_names,
     find_column,
-    find_roles,
     is_numbering,
     simplify_name,
 )
-from decentral.config.link_tables.quantities import is_unit
 from decentral.config.text_encoding import QUOTES, SPACES
 from decentral.config.text_layout import (
     SAMPLE_ROWS,
@@ -29,6 +27,7 @@ from decentral.config.text_layout import (
     split_rows,
     take_declared_separator,
 )
+from decentral.config.units import is_unit
 
 _COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A))""", re.IGNORECASE)
 _MARKDOWN = re.compile(r"[\s|:+]*[-=]{3}[-=\s|:+]*|```\w*")  # the line below a header, or a fence

@@ -3,7 +3,8 @@
 import re
 from collections.abc import Sequence
 
-from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
+from decentral.config.link_matrices import describe_matrix
+from decentral.config.units import RATES, TIMES
 from decentral.experiment.report.quantities import format_name, to_printable
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.conditions import Network
@@ -117,7 +118,7 @@ def describe_hosts(network: Network) -> str:
     if network.rates is not None:
         parts.append(describe_matrix(network.rates, RATES))
     if network.latencies is not None:
-        parts.append(describe_matrix(network.latencies, LATENCIES))
+        parts.append(describe_matrix(network.latencies, TIMES))
     if network.jitter_s is not None:
         parts.append(f"jitter {1e3 * network.jitter_s:g} ms")
     if network.loss is not None:

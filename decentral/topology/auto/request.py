@@ -39,8 +39,6 @@ class Request:
         """Read the links from the options, or else from the graph's edges; raises ConfigError if they are invalid."""
         if nodes > MOST_NODES:
             raise ConfigError(f"found {nodes} nodes; auto plans for up to {MOST_NODES}: give a graph as the topology")
-        if graph is not None and graph.is_directed():
-            raise ConfigError("found a directed graph for auto, whose streams need both directions; give a Graph")
         links = None
         if network.model_dump(exclude_defaults=True):
             # The planner then takes all values from the section, and none from the edges.

@@ -28,6 +28,9 @@ NAME_ATTRIBUTES = ("name", "label")
 PARALLEL, REVERSE = "parallel edges", "reverse edges"
 """Attributes of an edge that was listed several times: the data of the others in its direction, and in the opposite."""
 
+NOTES = "table notes"
+"""Attribute of a graph: the titles and comments of its table, which may name units."""
+
 MAX_NAMES = 6
 
 _NAME = re.compile(r"[^\W_].*|_.*\w.*|[-+]?[.\d].*|\(.*\)")

@@ -27,11 +27,7 @@ def read_graphs(graphs: RawTopology | Sequence[nx.Graph], nodes: int, *, warns: 
             f"{raw.source} changes from round to round; spanning trees require one fixed graph: give the union of its "
             "edges, or another topology"
         )
-    if isinstance(raw.graphs[0], nx.DiGraph):
-        raise ConfigError(
-            f"{raw.source} is directed; spanning trees use each edge in both directions: give an undirected graph"
-        )
-    (graph,) = prepare_graphs(raw, nodes, warns=warns)
+    (graph,) = prepare_graphs(raw, nodes, "spanning trees", warns=warns)
     routes = Routes.of_graph(graph)
     links = read_edge_links(graph)
     return routes if links is None else routes.with_links(*links)

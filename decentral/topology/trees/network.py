@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+from scipy.sparse import coo_array
+from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import ConfigError
 
@@ -96,14 +98,9 @@ class TreeNetwork:
 
 
 def label_components(nodes: int, edges: Integers) -> Integers:
-    """Return for each node the lowest node that (m, 2) undirected edges connect it to."""
-    labels = np.arange(nodes)
-    while len(edges := edges[labels[edges[:, 0]] != labels[edges[:, 1]]]):
-        first, second = labels[edges].T
-        np.minimum.at(labels, np.maximum(first, second), np.minimum(first, second))
-        while (labels != labels[labels]).any():
-            labels = labels[labels]
-    return labels
+    """Return for each node the number of its component under (m, 2) undirected edges. That of node 0 is 0."""
+    adjacency = coo_array((np.ones(len(edges)), edges.T), shape=(nodes, nodes))
+    return np.asarray(connected_components(adjacency, directed=False)[1])
 
 
 def _list_edges(graph: "nx.Graph") -> Integers:
@@ -125,10 +122,11 @@ def _list_edges(graph: "nx.Graph") -> Integers:
 
 
 def _require_connected(nodes: int, edges: Integers, kind: str, remedy: str) -> None:
-    parts = np.unique(label_components(nodes, edges))
-    if len(parts) > 1:
+    labels = label_components(nodes, edges)
+    if labels.any():
+        apart = np.flatnonzero(labels)[0]
         raise ConfigError(
-            f"found a graph of {len(parts)} parts, with no path of {kind} from node 0 to node {parts[1]}; "
+            f"found a graph of {labels.max() + 1} parts, with no path of {kind} from node 0 to node {apart}; "
             f"an all-reduce requires a connected graph; {remedy}"
         )
 

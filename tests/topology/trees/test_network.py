@@ -64,5 +64,6 @@ def test_unfit_matrices_are_refused() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_components_are_those_of_networkx(seed: int) -> None:
     graph = nx.gnm_random_graph(60, 50, seed=seed)
-    expected = [min(nx.node_connected_component(graph, node)) for node in graph]
+    lowest = [min(nx.node_connected_component(graph, node)) for node in graph]
+    expected = np.unique(lowest, return_inverse=True)[1].tolist()
     assert label_components(60, np.array(graph.edges)).tolist() == expected

@@ -65,13 +65,13 @@ def test_a_complete_graph_gets_its_stars(nodes: int) -> None:
         assert (compute_sum_s(packing, network, 100) == 0) == (nodes == 1)
 
 
-def test_stars_are_planned_without_scipy_networkx_or_torch() -> None:
+def test_stars_are_planned_without_a_solver_networkx_or_torch() -> None:
     script = """
 import sys, numpy as np
 from decentral.topology.trees.network import TreeNetwork
 from decentral.topology.trees.planner import pack_trees
 pack_trees(TreeNetwork.of_edges(5, np.argwhere(np.triu(np.ones((5, 5)), 1)), np.zeros(10)))
-assert not {"scipy", "networkx", "torch"} & set(sys.modules)
+assert not {"scipy.optimize", "networkx", "torch"} & set(sys.modules)
 """
     subprocess.run([sys.executable, "-c", script], check=True)
 
