@@ -7,6 +7,7 @@ from typing import Any
 
 from decentral.config import Experiment
 from decentral.config.data import Columns
+from decentral.config.document import Document
 from decentral.config.loading import validate_sections
 from decentral.config.shipped import find_shipped_folder, list_shipped_experiments
 from decentral.errors import ConfigError
@@ -28,7 +29,7 @@ def _find_root(settings: Mapping[str, Any]) -> Path:
     root = Path(settings.get("root") or Path.cwd())
     shipped = list_shipped_experiments().get(settings["name"])
     if shipped is not None and root == find_shipped_folder("launch").resolve():
-        return shipped.parent
+        return shipped.parent / str(Document.read(shipped).tree.get("root", ""))
     return root
 
 

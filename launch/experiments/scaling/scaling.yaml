@@ -18,6 +18,7 @@ model: linear
 optimizer: {lr: 0.02, momentum: 0.9}
 clock: {gradient_s: 0.1, batch_size: 128, latency_s: 0.0001, rate_bit_s: null, node_rate_bit_s: 2512000}
 
+root: ../..
 topology: {name: ./examples/my_graph.py}
 algorithm: dsgd                               # gossip
 compare:
