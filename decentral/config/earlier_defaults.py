@@ -1,8 +1,8 @@
 """The defaults that methods had up to release 0.5, with which their stored runs go on.
 
 In these releases an unset `outer_momentum` of `streaming` meant `auto`, and all steps had the same weight, as with
-`max_slowdown: 1`. Their stored options are known by the lack of `max_slowdown`. `qg-dadam` ran `variant: paper`, which
-its stored options say.
+`max_slowdown: 1`. Their stored options are known by the lack of `max_slowdown`. The stored options of the other
+methods say what they ran with.
 
 The functions take a method's options, with its name in the registry or its class's name under the key `name`.
 """
@@ -15,7 +15,11 @@ MAX_SLOWDOWN = 12
 """The default of the streaming methods' `max_slowdown`."""
 _STREAMING = ("streaming", "Streaming")
 _STREAMING_DILOCO = ("streaming-diloco", "StreamingDiLoCo")
-_QG_DADAM = ("qg-dadam", "QuasiGlobalAdam")
+_CHANGED = {
+    ("qg-dadam", "QuasiGlobalAdam"): ("variant", "sum", "paper"),
+    ("sa-srrw", "SASRRW"): ("decay", 0, 0.9),
+}
+"""An option of each other method, with today's default and the earlier one."""
 
 
 def list_earlier_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -27,14 +31,15 @@ def list_earlier_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     is_asynchronous = name in (*_STREAMING, *_STREAMING_DILOCO) and options.get("schedule") is None
     if is_asynchronous and options.get("max_slowdown", MAX_SLOWDOWN) == MAX_SLOWDOWN:
         earlier["max_slowdown"] = 1
-    if name in _QG_DADAM and options.get("variant") == "sum":
-        earlier["variant"] = "paper"
+    for names, (key, default, earlier_default) in _CHANGED.items():
+        if name in names and options.get(key) == default:
+            earlier[key] = earlier_default
     return earlier
 
 
 def list_implied_options(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options with which a stored run was trained, although its stored options do not say so."""
-    if "max_slowdown" in stored or stored.get("name") in _QG_DADAM:
+    if "max_slowdown" in stored or stored.get("name") not in (*_STREAMING, *_STREAMING_DILOCO):
         return {}
     return list_earlier_defaults(stored)
 

@@ -112,10 +112,6 @@ class Algorithm(Traits, ABC):
         """Return a notice that says which of the optimizer's settings the method changes, or an empty string."""
         return ""
 
-    def describe_starvation(self, name: str, rounds: int) -> str:  # noqa: ARG002
-        """Return a notice if the method decays the learning rate too fast for a run of `rounds` rounds."""
-        return ""
-
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         """Return the topology as this method uses it, and a warning, which is empty if the topology is unchanged.
 

@@ -22,7 +22,7 @@ from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.runs import VARIATIONS, Place
-from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
+from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, TARGETS, ignore
 from tests.experiment.preparation.local_settings import cases
 from tests.experiment.preparation.local_settings.methods import EIGHT_ROUNDS
 from tests.integrations.loop.conftest import session  # noqa: F401
@@ -176,7 +176,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 @pytest.mark.long
-@ignore(LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS)
+@ignore(LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, TARGETS)
 def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
 

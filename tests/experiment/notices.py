@@ -22,13 +22,11 @@ LONG_CURRICULUM = r"order. \S+ uses all samples only after"
 NOTHING_LEFT = r"all \d+ rounds are already trained"
 SCALED_RATE = r".*the learning rate is lr \* "
 SMALL_NODES = r"\d+ of \d+ nodes hold fewer samples than batch_size"
-STARVING_DECAY = r"`decay. \S+` shrinks the learning rate"
 TARGETS = r"targets of \S+ are read as (\d+ classes|numbers to predict)$"
 
 OF_SOME_METHODS = (
     ALL_SAMPLES,
     BIASED,
-    STARVING_DECAY,
     "an all-reduce links all nodes",
     "the mixing matrix of ring has the eigenvalue",
 )

@@ -23,7 +23,6 @@ from decentral.experiment.run import simulate
 from decentral.experiment.tasks.objective import flat_parameters
 from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.experiment.checkpoint.runs import Place
-from tests.experiment.notices import STARVING_DECAY, ignore
 
 WALK: dict[str, Any] = {
     "algorithm": {"name": "mcgd", "visits": 10},
@@ -74,7 +73,6 @@ FORETOLD += [{"name": "sa-srrw", "visits": 4, "tokens": 2, "route": "seeded"}]
 
 
 @pytest.mark.parametrize("algorithm", FORETOLD)
-@ignore(STARVING_DECAY)
 @pytest.mark.long_except("algorithm3", "algorithm4", "algorithm5")
 def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, BARE, {"algorithm": algorithm})
@@ -210,7 +208,6 @@ def test_a_weighted_walk_goes_by_the_weights(tmp_path: Path) -> None:
         prepared(tmp_path, DIGITS, WALK, given)
 
 
-@ignore(STARVING_DECAY)
 def test_labels_say_how_many_walk_and_how(tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": {"name": "sa-srrw", "tokens": 3}})
     assert ready.label == "sa-srrw ring srrw alpha=5 tokens=3"
@@ -231,3 +228,17 @@ def test_what_nodes_saw_last_is_not_averaged_for_export(name: str, refused: bool
     model, about = select_model(load_run_models(run, None), "best")
     assert model
     assert about["model"] == "best"
+
+
+def test_a_self_repellent_walk_learns_by_default_and_an_earlier_run_keeps_its_decay(tmp_path: Path) -> None:
+    """With the paper's decay, 150 visits amount to 6 steps."""
+    walk = {"name": "sa-srrw", "visits": 30}
+    settings = {"nodes": 4, "rounds": 5, "topology": "ring", "data": "digits", "model": {"name": "mlp", "hidden": [64]}}
+    settings |= {"algorithm": walk, "evaluate_every": 5, "diagnostics": [], "checkpoint": {"every": 5}}
+    assert decentral.simulate(settings, out=tmp_path / "new").curves["accuracy"][-1] > 0.8
+
+    run = tmp_path / "earlier"
+    assert decentral.simulate(settings, algorithm=walk | {"decay": 0.9}, out=run).curves["accuracy"][-1] < 0.7
+    with pytest.raises(ConfigError, match=r"the checkpoint has 0\.9"):
+        decentral.simulate(settings, algorithm=walk | {"decay": 0}, resume=run, rounds=6)
+    assert decentral.simulate(settings, resume=run, rounds=6).settings["algorithm"]["decay"] == 0.9

@@ -18,7 +18,6 @@ Reference: Sun, Sun and Yin 2018 (arXiv:1809.04216).
 """
 
 from dataclasses import dataclass
-from math import log
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import Field
@@ -34,13 +33,6 @@ from decentral.interface.peer import Payload, Peer
 from decentral.topology.topology import Topology
 from decentral.topology.walks.token_population import PopulationControl, Sightings
 from decentral.topology.walks.walk_steps import Floats
-
-MIN_RATE_SUM = 5.0
-"""Sum of the learning rates of all steps below which plain SGD stops short; see "Decay" in docs/concepts/tokens.md."""
-ADAM_RATE_FACTOR = 30.0
-"""How many times a learning rate must be larger with plain SGD than with Adam, for about the same progress."""
-HARMLESS_MEAN_DECAY = 0.5
-"""Mean factor of the learning rate from which on a run that stops short is not blamed on the decay."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,23 +88,6 @@ class RandomWalkSGD(TokenMethod):
         _ = self.regulation  # checks the bounds of both
         return super().for_topology(graph)
 
-    def describe_starvation(self, name: str, rounds: int) -> str:
-        visits = rounds * self.visits
-        mean_decay = _compute_mean_decay(self.decay, visits)
-        if mean_decay >= HARMLESS_MEAN_DECAY:
-            return ""
-        group = self.local.example.param_groups[0]
-        lr = float(group.get("initial_lr", group["lr"]))  # a scheduler may have begun its warm-up
-        factors = {"sgd": 1.0, "heavy-ball": 1 / (1 - self.beta1), "adam": ADAM_RATE_FACTOR}
-        full_steps = mean_decay * visits * self.every
-        if factors[self.step_by] * lr * full_steps >= MIN_RATE_SUM:
-            return ""
-        return (
-            f"`decay: {self.decay:g}` shrinks the learning rate of {name} so fast that {rounds:,} rounds amount to "
-            f"only {full_steps:,.0f} steps at the full learning rate of {lr:g}, which is probably too little to train "
-            "the model well; give the algorithm `decay: 0` for a constant learning rate, or raise `lr`"
-        )
-
     def init(self, x: Tensor, peer: Peer) -> TokenState:
         state = super().init(x, peer)
         if self.has_varying_population:
@@ -154,12 +129,3 @@ class RandomWalkSGD(TokenMethod):
             losses.append(loss)
         model.copy_(x)
         return losses[0]
-
-
-def _compute_mean_decay(decay: float, visits: int) -> float:
-    """Return the mean of (t + 2)^-decay over the visits t = 0, 1, ..., to within 2 %, by an integral."""
-    start = 1.5
-    end = start + visits
-    if decay == 1:
-        return log(end / start) / visits
-    return float(end ** (1 - decay) - start ** (1 - decay)) / (1 - decay) / visits

@@ -43,8 +43,9 @@ class SASRRW(RandomWalkSGD):
     """Transition kernel of the self-repellent random walk."""
     alpha: Annotated[float, Field(ge=0)] = 5.0
     """Strength of the repulsion by past visits: 1 is safe, 5 to 10 are usual, and 0 gives the kernel `metropolis`."""
-    decay: Annotated[float, Field(ge=0, le=1)] = 0.9
-    """b: visit t = 0, 1, ... uses the learning rate times (t + 2)^-b."""
+    decay: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """b: visit t = 0, 1, ... uses the learning rate times (t + 2)^-b. The paper's 0.9 needs a far larger learning
+    rate."""
     gamma_decay: Annotated[float, Field(gt=0, le=1)] = 0.8
     """a: visit t enters the counts with the weight (t + 2)^-a; with 1, all visits count equally. `alpha` helps most if
     this option is smaller than `decay`."""

@@ -390,9 +390,7 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
     load = None if method.algorithm.centralized or algorithm.has_server else load_graph
     nodes = experiment.nodes
     transport = experiment.transport
-    return plan_node(
-        algorithm, nodes, transport, keys, load, seed=seed, rounds=experiment.rounds, finish_graph=finish_graph
-    )
+    return plan_node(algorithm, nodes, transport, keys, load, seed=seed, finish_graph=finish_graph)
 
 
 def _name_keys(method: ResolvedMethod) -> MethodKeys:

@@ -5,13 +5,17 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config import Algorithm, Experiment, Method
-from decentral.config.earlier_defaults import list_earlier_defaults, list_kept_options
+from decentral.config.earlier_defaults import list_earlier_defaults, list_implied_options, list_kept_options
 from decentral.experiment.results.run_folder import has_earlier_defaults
 
 
 def keep_run_defaults(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
     """Return the experiment with the earlier defaults that its own method has had in a run's stored `settings`."""
-    kept = list_kept_options(experiment.algorithm.model_dump(), settings.get("algorithm", {}))
+    stored = settings.get("algorithm", {})
+    kept = list_kept_options(experiment.algorithm.model_dump(), stored)
+    # Where the user now asks for another value than the run has recorded, the resume is refused.
+    given = experiment.algorithm.model_fields_set - list_implied_options(stored).keys()
+    kept = {key: value for key, value in kept.items() if key not in given}
     return experiment.model_copy(update={"algorithm": experiment.algorithm.model_copy(update=kept)})
 
 

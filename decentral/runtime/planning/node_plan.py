@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from decentral.config import KeyPath, Transport
-from decentral.errors import ConfigError, MethodNotice, Notice, find_stack_level
+from decentral.errors import ConfigError, MethodNotice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
@@ -33,8 +33,6 @@ from decentral.topology.topology import Topology
 
 PUSH_OVERHEAD_BYTES = 1 << 12
 """Bytes of a push besides the model: its header, and weights."""
-ASSUMED_ROUNDS = 1000
-"""Length by which notices judge a user's own loop, whose real length `wrap` does not know."""
 
 
 @dataclass(frozen=True)
@@ -214,7 +212,6 @@ def plan_node(
     load_graph: Callable[[int], Topology] | None,
     *,
     seed: int = 0,
-    rounds: int = ASSUMED_ROUNDS,
     finish_graph: Callable[[Topology | None], Topology | None] = lambda graph: graph,
     warns: bool = True,
 ) -> NodePlan:
@@ -224,7 +221,6 @@ def plan_node(
         algorithm: with its local optimizer.
         load_graph: returns the user's graph on a number of vertices; None if the method does not use it.
         seed: random seed of the algorithm.
-        rounds: length of the run.
         finish_graph: adds to the graph of nodes what the user's graph does not say: a server, or who is present.
         warns: tell the user of what the method changes, such as the graph's mixing matrix.
 
@@ -251,9 +247,6 @@ def plan_node(
     original = None if graph is given_graph else given_graph
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
-    starvation = algorithm.describe_starvation(keys.name, rounds) if warns else ""
-    if starvation:
-        warnings.warn(starvation, Notice, stacklevel=find_stack_level())
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original, notes)
 
 

@@ -38,7 +38,7 @@ compare:
     topology: ring
     optimizer: {name: sgd, lr: 0.05, momentum: 0.9, schedule: linear}
     first_seeds: 1
-  - label: SA-SRRW                            # a self-repellent token; the default decay would starve so short a run
+  - label: SA-SRRW                            # a self-repellent token
     algorithm: {name: sa-srrw, decay: 0, every: 27, compression: bf16}
     topology: ring
     optimizer: {name: sgd, lr: 0.0667, schedule: linear}

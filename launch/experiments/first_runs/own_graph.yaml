@@ -34,7 +34,7 @@ compare:
   - label: QG-DSGDm                           # quasi-global momentum
     algorithm: {name: qg-dsgdm, every: 9, compression: bf16}
     optimizer: {lr: 0.45, momentum: 0.9}
-  - label: SA-SRRW                            # a self-repellent token; the default decay would starve so short a run
+  - label: SA-SRRW                            # a self-repellent token
     algorithm: {name: sa-srrw, decay: 0, every: 9, compression: bf16}
     optimizer: {lr: 0.3}
   - label: AD-PSGD                            # asynchronous updates

@@ -27,7 +27,7 @@ compare:
   - {label: DSGDm-N, optimizer: {momentum: 0.9, nesterov: true}}
   - {label: DAdam, optimizer: {name: torch.optim.Adam}}
   - {label: QG-DSGDm-N, algorithm: qg-dsgdm}
-  - {label: QG-DAdam, algorithm: qg-dadam}
+  - {label: QG-DAdam, algorithm: {name: qg-dadam, variant: sum}}
   - {label: DecentLaM, algorithm: decentlam}
   - {label: SlowMo, algorithm: {name: slowmo, every: 12}, optimizer: {momentum: 0.9, nesterov: true}}
   - {label: gradient tracking, algorithm: gradient-tracking}

@@ -14,13 +14,13 @@ partition: {name: shards, per_node: 1}
 model: linear
 optimizer: {lr: 1, weight_decay: 1}
 
-# By default the step size decays as t^-0.9, and the weight of a visit as t^-0.8. With `route: letters`, only
+# The step size decays as t^-0.9, and the weight of a visit as t^-0.8. With `route: letters`, only
 # the node that holds the token computes its next hop, which is faster in a simulation; the walk is the same.
 label: alpha 0
-algorithm: {name: sa-srrw, route: letters, alpha: 0, visits: 200}
+algorithm: {name: sa-srrw, decay: 0.9, route: letters, alpha: 0, visits: 200}
 topology: karate
 compare:
-  - {label: alpha 1, algorithm: {name: sa-srrw, route: letters, alpha: 1, visits: 200}}
-  - {label: alpha 5, algorithm: {name: sa-srrw, route: letters, alpha: 5, visits: 200}}
-  - {label: alpha 20, algorithm: {name: sa-srrw, route: letters, alpha: 20, visits: 200}}
+  - {label: alpha 1, algorithm: {name: sa-srrw, decay: 0.9, route: letters, alpha: 1, visits: 200}}
+  - {label: alpha 5, algorithm: {name: sa-srrw, decay: 0.9, route: letters, alpha: 5, visits: 200}}
+  - {label: alpha 20, algorithm: {name: sa-srrw, decay: 0.9, route: letters, alpha: 20, visits: 200}}
 baselines: []

@@ -79,6 +79,7 @@ CASES: dict[str, dict[str, Case]] = {
     "sa-srrw": {
         "": Case(
             equations=lambda x, path, grad, _: oracle.mcgd(x, path, grad, LR, 0.9),
+            settings={"decay": 0.9},
             path=forgetful(0.8),
         ),
         "same decay": Case(

@@ -4,7 +4,6 @@ import pytest
 
 IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
     "ignore:no paper describes",  # tests/cli/test_check.py
-    "ignore:.* shrinks the learning rate of",  # tests/experiment/preparation/test_starving_decay.py
     "ignore:.* the data is non-IID",  # tests/experiment/test_hub_runs.py
     "ignore:.* D2 needs all above",  # tests/runtime/planning/test_method_loading.py
     "ignore:an all-reduce links",  # arguments/test_auto_topology.py

@@ -74,7 +74,6 @@ def test_much_outer_momentum_on_links_that_change_gets_a_warning() -> None:
         plan_for_loop({"algorithm": algorithm, "optimizer": {"lr": 0.1}, **CHANGES["directed"]})
 
 
-@pytest.mark.filterwarnings("ignore:.* shrinks the learning rate")
 def test_a_class_is_refused_like_its_name() -> None:
     names = [name for name in METHODS if name not in IN_OWN_LOOPS]
     names = [name for name in names if not class_of(name).uses_torch_ddp]  # these are given by name alone
