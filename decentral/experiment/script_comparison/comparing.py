@@ -27,7 +27,7 @@ from decentral.experiment.script_comparison.results import add_ratios, to_candid
 from decentral.experiment.script_comparison.running import LOG_FILE, run_command
 from decentral.experiment.script_comparison.target import Target
 from decentral.experiment.script_comparison.tuning import VariantTuner
-from decentral.experiment.script_comparison.variants import SCRIPT, TREES_FOR_DDP, Variant, choose_variants
+from decentral.experiment.script_comparison.variants import DDP, SCRIPT, TREES_FOR_DDP, Variant, choose_variants
 from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.measurement.step_log import Measurement
 
@@ -246,7 +246,7 @@ class ScriptComparer:
 
 def _choose_baseline(variants: Sequence[ScriptVariant], *, is_on_graph: bool) -> ScriptVariant | None:
     """Return the first variant that trains by DDP or stands for it, or else the first of all; None without variants."""
-    for prefix in (TREES_FOR_DDP, "DDP(") if is_on_graph else ("DDP(",):
+    for prefix in (TREES_FOR_DDP, DDP) if is_on_graph else (DDP,):
         for variant in variants:
             if variant.method.startswith(prefix):
                 return variant

@@ -23,8 +23,9 @@ from decentral.integrations.loop.arguments.overrides import (
 
 SCRIPT = "script"
 """Name of the variant that changes nothing."""
+DDP = "DDP("
 TREES_FOR_DDP = f"TreeAllReduce(bits={DDP_BITS}"
-"""How the description of the method begins that stands for DDP where the graph is the network."""
+"""How the descriptions of `ddp` begin, and of the method that stands for it where the graph is the network."""
 KEYS = {"algorithm": ALGORITHM, "topology": TOPOLOGY, "lr": RATE}
 """The environment variable for each key of a variant's mapping."""
 _CHECKS: dict[str, Callable[[Any], object]] = {
@@ -109,7 +110,7 @@ def choose_variants(method: str, graph: GraphName = None) -> list[Variant]:
         method: the script's own method as `decentral.wrap` describes it; empty if it is not known.
         graph: the topology whose edges are the only links, if there is one. `tree-allreduce` then takes DDP's place.
     """
-    variants = {"DDP(": Variant("ddp", {ALGORITHM: "ddp"})}
+    variants = {DDP: Variant("ddp", {ALGORITHM: "ddp"})}
     if graph is not None:
         variants = {
             TREES_FOR_DDP: _build_trees(f"{TREES} bits={DDP_BITS}", graph, bits=DDP_BITS),

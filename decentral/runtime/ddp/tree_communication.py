@@ -22,7 +22,6 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.trees.average import TreeAverage
 from decentral.runtime.trees.connect import connect_trees
-from decentral.runtime.trees.lanes import Lanes
 
 
 class TreeCommunication(DDPCommunication):
@@ -59,13 +58,11 @@ class TreeCommunication(DDPCommunication):
         self._world = world
         self._epoch = epoch
         self._is_sharded = is_sharded
-        self._lanes: Lanes | None = None
 
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
         self.trees = connect_trees(self._world, self._epoch, self._routes, self._bits, parameters, self._is_sharded)
         self.transport = self.trees.lanes.name
-        self._lanes = self.trees.lanes
-        finalize(node, self._lanes.close).atexit = False
+        finalize(node, self.trees.lanes.close).atexit = False
         self._node = proxy(node)
 
     @property
@@ -100,8 +97,8 @@ class TreeCommunication(DDPCommunication):
         return of_rank * place.ranks_per_node if self._is_sharded else of_rank
 
     def close(self) -> None:
-        if self._lanes is not None:
-            self._lanes.close()
+        if hasattr(self, "trees"):  # `connect` may have failed
+            self.trees.lanes.close()
 
 
 @exclude_from_compilation

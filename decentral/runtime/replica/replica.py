@@ -337,10 +337,7 @@ class Replica:
         dtype = model.x.dtype if model.is_sharded else model.dtype  # as `FlatModel.use_vector` holds them
         if not self.algorithm.ends_with_merge:
             return self.compute_mean(summand, weight).to(dtype)
-        node = self.node.peer.node
-        wide = to_summation_dtype(summand).contiguous()
-        weights = None if weight is None else {node: weight}
-        merged, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, model.layout, dtype)
+        merged, seconds, nbytes = merge_models(self.driver, *self._list_by_node(summand, weight), model.layout, dtype)
         self.merged_s += seconds
         self.merged_bytes += nbytes
         return merged
@@ -351,9 +348,13 @@ class Replica:
         With a `weight`, `x` must be multiplied by it already: the result is the sum of all `x` over the sum of all
         weights.
         """
+        return average_vectors(self.driver, *self._list_by_node(x, weight)).to(x.dtype)
+
+    def _list_by_node(self, x: Tensor, weight: float | None) -> tuple[dict[int, Tensor], dict[int, float] | None]:
+        """Return this node's summand, in float32 at least, and its weight, as an average takes them."""
         node = self.node.peer.node
-        wide = to_summation_dtype(x).contiguous()
-        return average_vectors(self.driver, {node: wide}, None if weight is None else {node: weight}).to(x.dtype)
+        weights = None if weight is None else {node: weight}
+        return {node: to_summation_dtype(x).contiguous()}, weights
 
     # Saving and loading
 

@@ -71,6 +71,10 @@ class UserOptimizer:
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
         self._optimizer = optimizer
         self.model = model
+        if rate_factor != 1 and any(group.get("lr") is None for group in optimizer.param_groups):
+            raise ConfigError(
+                f"found a factor of {rate_factor:g} for the learning rate of an optimizer that has none; give it `lr`"
+            )
         self._rate_factor = rate_factor
         self.example = optimizer
         closure = read_signature(type(unwrap_optimizer(optimizer)).step).parameters.get("closure")

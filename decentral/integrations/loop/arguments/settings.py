@@ -15,6 +15,7 @@ import networkx as nx
 
 from decentral.config.document import format_key_path
 from decentral.config.loading import validate_sections
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import OptimizerFactory
@@ -55,7 +56,7 @@ class PlainMethod:
     """A method that leaves the loop an ordinary PyTorch loop: with DDP, or with each node training alone.
 
     Args:
-        name: "ddp", "tree-allreduce" or "none".
+        name: that of a method with the trait `uses_torch_ddp`, or "none".
         options: the method's validated options; None for "none".
     """
 
@@ -86,7 +87,7 @@ def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod
             found = " and ".join(sorted(options.keys() - {"name"}))
             raise ConfigError(f"found {found} for algorithm 'none', which has no options")
         return PlainMethod("none")
-    if name not in ("ddp", "tree-allreduce"):
+    if not isinstance(name, str) or name not in METHODS or not class_of(name).uses_torch_ddp:
         return None
     with prefix_errors_with_key():
         return PlainMethod(name, validate_sections(algorithm=options).algorithm)

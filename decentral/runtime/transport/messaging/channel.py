@@ -267,16 +267,17 @@ class Channel:
         sent = sum(connection.sent_count for connection in intact)
         return sent, read
 
-    def extend_timeout_s(self, timeout_s: float) -> float:
-        """Return the seconds to wait for a message, while the longest frame may travel over each link."""
-        return self.neighbors.run.extend_timeout_s(timeout_s, len(self.connections) * self.size)
+    def allow_s(self, timeout_s: float | None = None) -> float:
+        """Return the seconds to wait for a message: a timeout, by default the run's, plus the longest frames' time."""
+        run = self.neighbors.run
+        return run.extend_timeout_s(
+            run.timeout_s if timeout_s is None else timeout_s, len(self.connections) * self.size
+        )
 
     def begin_close(self, graceful: bool) -> float:
         """Stop announcing broken links; return the time of `monotonic` until which to wait for close frames."""
         self._is_closing.set()
-        return monotonic() + (
-            self.extend_timeout_s(self.neighbors.run.timeout_s) if graceful else FAILED_CLOSE_TIMEOUT_S
-        )
+        return monotonic() + (self.allow_s() if graceful else FAILED_CLOSE_TIMEOUT_S)
 
     def release(self) -> None:
         """Drop the examples of payloads and the views of frames, once the links are closed."""

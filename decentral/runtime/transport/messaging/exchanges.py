@@ -90,7 +90,6 @@ class Exchanges:
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
-        self._posted_bytes = 0  # of those exchanges, which share the links and the uplink
         self.is_used = False  # whether the run has had an exchange
         self._sent: list[_Outgoing] = []  # frames of this round's finished exchanges
         self._received_frames: list[tuple[Link, Tensor]] = []  # whose payloads the step may still read
@@ -170,7 +169,6 @@ class Exchanges:
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
             )
         self._launch_nccl_group(ticket, overlapped, has_more)
-        self._posted_bytes += posted.nbytes
         self._bytes_sent[self._node] += len(messages.to) * posted.header.frame_bytes
         self._sequence += 1
         return ticket
@@ -237,7 +235,8 @@ class Exchanges:
         if ticket in self._launches.held:
             self._launches.launch()
         began = monotonic()
-        deadline = began + self._run.allowed_s(self._posted_bytes)
+        # All exchanges under way share the links and the uplink.
+        deadline = began + self._run.allowed_s(sum(other.nbytes for other in self._posted.values()))
         received = {}
         refused = {}
         awaited = [j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]]
@@ -256,7 +255,6 @@ class Exchanges:
             self._neighbors.refuse(refused, others=len(received))
         self._check_untouched(posted)
         del self._posted[ticket]
-        self._posted_bytes -= posted.nbytes
         self._sent += posted.outgoing
         return received
 

@@ -115,7 +115,7 @@ class LatestValueOutbox:
 
     def _send(self, frame: RefCountedFrame) -> None:
         link = self.connection.link
-        deadline = monotonic() + self._channel.extend_timeout_s(self._channel.neighbors.run.timeout_s)
+        deadline = monotonic() + self._channel.allow_s()
         while not link.has_room():
             if monotonic() > deadline:
                 raise BrokenLinkError(NO_ANSWER)

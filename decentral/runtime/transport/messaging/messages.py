@@ -61,7 +61,6 @@ class NodeMessages:
         self._neighbors = channel.neighbors
         self._bytes_sent = bytes_sent
         self._node = channel.neighbors.run.node
-        self._timeout_s = channel.neighbors.run.timeout_s
         # Deliveries, ended connections and wake-ups. A SimpleQueue may wait forever if a short timeout passes in `get`.
         self._arrived: Queue[Delivery | Connection | None] = Queue()
         self._kept: deque[_PendingMessage] = deque()  # taken from `_arrived`, until they are due
@@ -113,7 +112,7 @@ class NodeMessages:
         began = monotonic()
         header = self._channel.build_header(self._neighbors.round, connection.sent_count, kind, effect.payload)
         try:
-            self._send_frame(connection, header, effect.payload, self._channel.extend_timeout_s(self._timeout_s))
+            self._send_frame(connection, header, effect.payload, self._channel.allow_s())
         except BrokenLinkError as error:
             if self._neighbors.run.survive:
                 return  # the link's reader finds the fault too, after the neighbor's last message
@@ -166,7 +165,7 @@ class NodeMessages:
         self.end_round()
         operation = Operation("Receive", monotonic())
         until = operation.began + (patience_s if effect.wait else 0.0)  # when to return None
-        max_wait_s = self._channel.extend_timeout_s(self._timeout_s if timeout_s is None else timeout_s)
+        max_wait_s = self._channel.allow_s(timeout_s)
         deadline = operation.began + max_wait_s if until == inf else inf  # when to raise
         while (pending := self._pop_due()) is None:
             # A node that waits until a given time may then act on its last message. It is idle only after that.

@@ -47,7 +47,6 @@ class Pushes:
         self._channel = channel
         self._neighbors = channel.neighbors
         self._node = channel.neighbors.run.node
-        self._timeout_s = channel.neighbors.run.timeout_s
         self._bytes_sent = bytes_sent
         self._counted_bytes = 0  # the part of the outboxes' and windows' bytes that is in `bytes_sent`
         self._clock = clock
@@ -133,7 +132,7 @@ class Pushes:
         pause_s, max_pause_s = POLL_INTERVALS_S if self.windows else (RECHECK_INTERVAL_S, RECHECK_INTERVAL_S)
         began = monotonic()
         lost_before = len(self._neighbors.lost)
-        max_wait_s = self._channel.extend_timeout_s(self._timeout_s if timeout_s is None else timeout_s)
+        max_wait_s = self._channel.allow_s(timeout_s)
         while True:
             # Looked up before reading, so that the neighbors' last pushes are read before the error below.
             all_left = not any(connection.is_open for connection in self._channel.connections.values())
@@ -199,7 +198,7 @@ class Pushes:
             if not connection.is_open:
                 # A sender thread reports NO_ANSWER after it has waited for the whole timeout.
                 is_overdue = str(connection.fault) == NO_ANSWER
-                waited_s = self._channel.extend_timeout_s(self._timeout_s) if is_overdue else 0.0
+                waited_s = self._channel.allow_s() if is_overdue else 0.0
                 self._channel.handle_end(connection, Operation(kind, monotonic() - waited_s))
 
     def _update_outboxes(self) -> None:

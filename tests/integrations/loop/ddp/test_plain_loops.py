@@ -130,6 +130,14 @@ def test_a_scaler_with_every_is_refused(session: Session) -> None:
         scaler.step(optimizer)
 
 
+def test_a_factor_for_an_optimizer_without_a_rate_is_refused(session: Session) -> None:
+    model = mlp()
+    optimizer = SGD(model.parameters())
+    optimizer.param_groups[0]["lr"] = None  # as in the Adafactor of transformers
+    with pytest.raises(ConfigError, match="a factor of 3 for the learning rate of an optimizer that has none"):
+        session.wrap(model, optimizer, algorithm="dsgd", rate_factor=3.0)
+
+
 @pytest.mark.parametrize("algorithm", ["dsgd", "qg-dsgdm", "ddp"])
 def test_a_factor_multiplies_the_rates_that_a_scheduler_sets(algorithm: str, session: Session) -> None:
     """A scheduler that was made before `wrap` knows the first rate, and sets the next ones by it."""
