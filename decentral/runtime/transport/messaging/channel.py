@@ -270,9 +270,8 @@ class Channel:
     def allow_s(self, timeout_s: float | None = None) -> float:
         """Return the seconds to wait for a message: a timeout, by default the run's, plus the longest frames' time."""
         run = self.neighbors.run
-        return run.extend_timeout_s(
-            run.timeout_s if timeout_s is None else timeout_s, len(self.connections) * self.size
-        )
+        timeout_s = run.timeout_s if timeout_s is None else timeout_s
+        return run.extend_timeout_s(timeout_s, len(self.connections) * self.size)
 
     def begin_close(self, graceful: bool) -> float:
         """Stop announcing broken links; return the time of `monotonic` until which to wait for close frames."""
