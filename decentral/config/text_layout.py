@@ -24,7 +24,8 @@ FIND = ""
 SAMPLE_ROWS = 200
 """Number of rows from which the layout of a table is found."""
 
-_SAMPLE_LINES, _SAMPLE_CHARACTERS = 50, 20_000  # CleverCSV takes a second for 100 kB
+_SAMPLE_LINES = 50
+_LINE_END = 200  # characters from either end of a long line: CleverCSV's time grows with the square of a word's length
 _COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A|[A-Z/0]+[!?]))""")  # not Excel's #N/A, #DIV/0! or #NAME?
 _QUOTED = re.compile(r'(?<![^\s;|,])"(?:[^"]|"")*"(?![^\s;|,])')
 _HAS_FIELDS = re.compile(r"[\t;|]| [^ ]+ ")  # one space is not enough: `Player 1,55`
@@ -118,8 +119,9 @@ def find_separator(content: bytes) -> str | None:
 def _sample_lines(content: bytes) -> list[str]:
     """Return the first lines, without the commas that mislead CleverCSV: in `1 "Doe, J." 2`, and in `0 1 0,5`."""
     head = "".join(islice(filter(str.strip, read_lines(content)), _SAMPLE_LINES))
+    head = head.replace("\0", "")  # which CleverCSV refuses
     lines = [line.strip(" ") for line in _QUOTED.sub("text", head).splitlines()]
-    del lines[max(5, _SAMPLE_CHARACTERS * len(lines) // (len(head) + 1)) :]
+    lines = [f"{line[:_LINE_END]} {line[-_LINE_END:]}" if len(line) > 2 * _LINE_END else line for line in lines]
     if not all(is_number(field) for field in re.split(r"[\s;|]", " ".join(lines)) if "," in field.rstrip(",")):
         return lines
     return [re.sub(r",(?=\d)", "", line) if _HAS_FIELDS.search(line) else line for line in lines]

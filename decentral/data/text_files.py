@@ -85,6 +85,8 @@ def _read_text(path: Path, encoding: str | None) -> str:
         text = read_text(read_whole(path), encoding, errors="strict" if encoding else "replace").content
     except NoTextError as error:
         raise ConfigError(f"{path}: {error}; give its `encoding`, or save it as UTF-8") from error
+    if "\0" in text:
+        raise ConfigError(f"{path}: found zero bytes, so it is not text; give a file of text, such as one in UTF-8")
     return text.replace("\r\n", "\n")
 
 

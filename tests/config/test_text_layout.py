@@ -26,6 +26,7 @@ def split(text, **options):
         ("Measured by Ann, Bob; and Eve\n0,1\n1,2\n", ["1", "2"]),
         ("a | b\n1 | 2\n", ["1", "2"]),
         ('a,b\n1,"u, v"', ["1", "u, v"]),
+        ("a,b\n1,u\0\n2,v w\n3\n", ["3"]),
         ("   1   22\n 333    4\n", ["333", "4"]),
     ],
 )
@@ -64,6 +65,15 @@ def test_headers_that_clevercsv_misses(text, names, first):
     layout = find_layout(rows)
     assert (layout.names, layout.first) == (names, first)
     assert (rows[0].fields if Detector().has_header(text) else None) != names
+
+
+@for_each_row("separator", SEPARATORS)
+def test_long_lines_are_split(separator):
+    wide = [[f"{row * column % 997 / 8}" for column in range(3000)] for row in range(9)]
+    if separator != ",":
+        wide = [[field.replace(".", ",") for field in row] for row in wide]
+    for rows in (wide, [["ACGT" * 25_000, "1"], ["TTGA" * 20_000, "0"]]):
+        assert split("\n".join(map(separator.join, rows))) == rows
 
 
 def test_a_typed_table_has_comments():
