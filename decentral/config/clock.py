@@ -47,7 +47,7 @@ class TraceTime(Section):
 
     name: Literal["trace"]
     file: Path
-    """Text file; each line has one number for all nodes, or one for each node, separated by commas."""
+    """Table without a header; each line has one number for all nodes, or one for each node."""
 
 
 ComputeTime = Annotated[
