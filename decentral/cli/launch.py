@@ -1,5 +1,6 @@
 """`decentral launch FILE --with LAUNCHER`: write the script or manifest that runs an experiment on a cluster."""
 
+import re
 import warnings
 from pathlib import Path
 from typing import Annotated
@@ -180,7 +181,7 @@ def launch(
     job = Job(
         name=experiment.name,
         file=f"{experiment.name}.yaml" if carried else named,
-        text=decode(source.read_bytes(), "replace").replace("\r\n", "\n").replace("\r", "\n"),
+        text=re.sub(r"\r\n?", "\n", decode(source.read_bytes(), "replace")),
         overrides=tuple(overrides),
         nodes=total,
         ranks_per_node=node_ranks,

@@ -82,6 +82,14 @@ def test_a_dry_run_writes_nothing(decentral: Command, small: Path) -> None:
     assert set(small.parent.iterdir()) == before
 
 
+def test_a_manifest_carries_a_file_of_windows_as_any_other(decentral: Command, small: Path) -> None:
+    command = ("launch", "small.yaml", "--with", "kubernetes", "--image", "me/train:1", "--dry-run")
+    expected = decentral(*command).out
+    small.write_text(small.read_text(), encoding="utf-16", newline="\r\n")
+    assert "kind: TrainJob" in expected
+    assert decentral(*command).out == expected
+
+
 def test_paths_hold_where_the_script_works(decentral: Command, small: Path) -> None:
     (small.parent / "jobs of mine").mkdir()
     result = decentral("launch", "small.yaml", "--with", "slurm-srun", "-o", "jobs of mine/a.sh", "--out", "runs/r")

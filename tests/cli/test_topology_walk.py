@@ -42,7 +42,7 @@ def test_the_document(decentral: Command) -> None:
 
 
 def test_a_target_of_ones_own(decentral: Command, tmp_path: Path) -> None:
-    (tmp_path / "target.txt").write_text("# shares\n1\n2.5\n\n3  # the third\n1e0\n")
+    (tmp_path / "target.txt").write_text("# shares\n1\n2.5\n\n3  # the third\n1e0\n", encoding="utf-16")
     document = decentral("topology", "walk", "ring", "--nodes", "4", "--target", "target.txt", *BRIEF, "--json").json
     assert document["target"] == pytest.approx([1 / 7.5, 2.5 / 7.5, 3 / 7.5, 1 / 7.5])
     assert document["walks"][0]["share_of_visits"] == pytest.approx(document["target"], abs=0.01)
