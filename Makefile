@@ -34,7 +34,7 @@ test-long: $(VENV)/installed
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
-EXTRAS_TESTS := tests/primitives/test_equality.py tests/compression/test_kernels.py tests/compression/test_tree_kernels.py tests/compression/test_kernel_compilation.py tests/docs/test_api_examples.py tests/integrations/trainers tests/algorithms/private/test_other_packages.py tests/integrations/loop/test_models_and_optimizers.py
+EXTRAS_TESTS := tests/primitives/test_equality.py tests/compression/test_kernels.py tests/primitives/test_tree_kernels.py tests/compression/test_kernel_compilation.py tests/docs/test_api_examples.py tests/integrations/trainers tests/algorithms/private/test_other_packages.py tests/integrations/loop/test_models_and_optimizers.py
 # It takes 18 GiB, so no other test runs beside it.
 LARGE_TEST := tests/runtime/transport/test_large_frames.py
 test-release:
@@ -135,7 +135,8 @@ $(VENV)/compiled: $(VENV)/installed-to-run
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
 	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
-	$(BIN)/python -c 'from decentral.compression.fusion.tree_codec import load_kernels; load_kernels(1); load_kernels(16)' & \
+	$(BIN)/python -c 'from decentral.primitives.warm_up import load_tree_loops; load_tree_loops()' & \
+	$(BIN)/python -c 'import torch; from decentral.primitives.warm_up import load_sweep_loop; load_sweep_loop(torch.float32)' & \
 	$(BIN)/decentral speedup two_sites --simulated --out $@.run -s limit=false -s budget_s=0.2 > $@.log 2>&1 \
 		|| { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@

@@ -6,7 +6,8 @@ calls. A function is also compiled anew for each constant that a compiled caller
 
 from collections.abc import Callable
 from functools import cached_property, update_wrapper
-from typing import Any, TypeVar, cast
+from importlib import import_module
+from typing import Any, TypeVar, cast, overload
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -19,22 +20,50 @@ def jit(function: F) -> F:
     return cast(F, _CompiledFunction(function))
 
 
-def subroutine(function: F) -> F:
-    """Like `jit`, for a function that only compiled ones call. It compiles faster, as it has no entry for Python."""
-    return cast(F, _Subroutine(function))
+@overload
+def subroutine(function: F) -> F: ...
+@overload
+def subroutine(**options: Any) -> Callable[[F], F]: ...
+def subroutine(function: Any = None, **options: Any) -> Any:
+    """Like `jit`, for a function that only compiled ones call. It compiles faster, as it has no entry for Python.
+
+    Args:
+        options: of `numba.njit`.
+    """
+    if function is None:
+        return lambda function: _Subroutine(function, options)
+    return _Subroutine(function, options)
+
+
+def import_subroutine(module: str, name: str) -> Any:
+    """Stand for a subroutine whose module imports numba, so that it is imported only when a caller is compiled."""
+    return _ImportedSubroutine(module, name)
+
+
+class _ImportedSubroutine:
+    def __init__(self, module: str, name: str) -> None:
+        self._module = module
+        self._name = name
+
+    @property
+    def _numba_type_(self) -> Any:
+        return getattr(import_module(self._module), self._name)._numba_type_
 
 
 class _Subroutine:
     """It cannot be called from Python, where a function without an entry would crash the process."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], options: dict[str, Any]) -> None:
         self._function = function
+        self._options = options
 
     @cached_property
     def _compiled(self) -> Any:
         import numba
 
-        options = {"nogil": True, "no_cfunc_wrapper": True, "no_cpython_wrapper": not callable(self)}
+        options: dict[str, Any] = {"nogil": True, "no_cfunc_wrapper": True, "no_cpython_wrapper": not callable(self)}
+        # A check for division by zero would keep loops from being vectorized. Callers must not pass on their fastmath.
+        options |= {"error_model": "numpy", "fastmath": False, **self._options}
         try:
             return numba.njit(cache=True, **options)(self._function)
         except RuntimeError:  # no writable cache folder
@@ -50,7 +79,7 @@ class _Subroutine:
 
 class _CompiledFunction(_Subroutine):
     def __init__(self, function: Callable[..., Any]) -> None:
-        super().__init__(function)
+        super().__init__(function, {})
         update_wrapper(self, function)
 
     def __call__(self, *args: Any) -> Any:

@@ -40,7 +40,9 @@ ALLOWED_IMPORTS = {
     "algorithms": "config topology primitives interface optim nn compression data",
     "runtime": "patches config topology primitives interface nn compression algorithms",
     "integrations": "patches config topology interface nn compression algorithms runtime",
-    "experiment": "patches config topology interface optim nn compression data algorithms runtime integrations",
+    "experiment": (
+        "patches config topology primitives interface optim nn compression data algorithms runtime integrations"
+    ),
     "cli": "config topology optim data runtime experiment",
 }
 """The packages that each one may import."""

@@ -1,8 +1,7 @@
 """Encodings of vectors in fewer bytes: compressors for methods with rounds, and codes for streams.
 
 For compressors, begin with the interface in `compressor`; `registry` lists them, and most have a file of their own.
-`kernels/` has their versions for GPUs. For the codes of streams, begin with the interface in `stream_code`;
-`stream_code_table` lists them, `block_levels` has the built-in ones, and `fusion/` runs them in compiled loops.
+`kernels/` has their versions for GPUs. `stream_codes` lists the codecs of streams, and `fused_pass` runs them.
 `trees/` has the arithmetic of the tree all-reduce.
 
 The names here are imported when they are first used, since `tree_hook` needs none of them.

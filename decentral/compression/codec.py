@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from torch import Tensor
 
 from decentral.compression.random_key import RandomKey
+from decentral.primitives.quantizer import Quantizer
 
 NO_KEY = RandomKey(seed=0, round=0, node=0)
 """The key of streams and trees, whose codecs draw no random numbers."""
@@ -15,6 +16,9 @@ NO_KEY = RandomKey(seed=0, round=0, node=0)
 
 class Codec(ABC):
     """An encoding of vectors as bytes. Any thread may call it, so it keeps no state."""
+
+    short_quantizer: Quantizer | None = None
+    """Set by the codecs that are the block quantizer with short scales, for which primitives have faster versions."""
 
     @abstractmethod
     def count_bytes(self, size: int) -> int:

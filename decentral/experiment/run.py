@@ -62,6 +62,7 @@ from decentral.experiment.tasks.running_statistics import StatisticsEstimator
 from decentral.experiment.tasks.traced_objective import TracedGradient, trace_optimizer
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.interface.fused import warm_up
+from decentral.primitives.warm_up import expect_timing
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.coordination.reports import Activity
@@ -168,6 +169,8 @@ def run_rank(
         PreemptedError: SIGTERM ended the run.
     """
     check_transport_support(prepared, world.transport)
+    if _has_goal(prepared.experiment):
+        expect_timing()
     task = prepared.task
     tracing = tracing if world.ranks.is_first else None
     with record_timeline(world, epoch, tracing, prepared.label, task.seed) if tracing else nullcontext() as timeline:
@@ -197,6 +200,11 @@ def run_rank(
                 waits = driver.gather({driver.hosted_nodes[0]: [trained.cpu_wait or 0.0]})
                 trained.cpu_wait = max(wait for (wait,) in waits if isfinite(wait))
             return trained
+
+
+def _has_goal(experiment: Experiment) -> bool:
+    """Return whether an experiment compares times: to a target, or within a budget."""
+    return find_target(experiment) is not None or experiment.budget_s is not None
 
 
 def _save_before_average(prepared: PreparedRun, objective: Objective, folder: Path) -> PreparedRun:
@@ -332,8 +340,7 @@ def _train_and_evaluate(
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge = algorithm.ends_with_merge
     evaluator.share = share
-    has_goal = find_target(prepared.experiment) is not None or prepared.experiment.budget_s is not None
-    evaluator.records_merge = hub is None and has_goal
+    evaluator.records_merge = hub is None and _has_goal(prepared.experiment)
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):

@@ -95,9 +95,7 @@ def find_triton_obstacle(gpu: torch.device) -> str | None:
     torch's CUDA wheels bring Triton, but not the compiler that it calls.
     """
     try:
-        from decentral.primitives.kernels.trial import launch_fixed_kernels
-
-        launch_fixed_kernels(gpu)
+        import_module(f"{__package__}.kernels.trial").launch_fixed_kernels(gpu)
     except Exception as error:  # noqa: BLE001  each missing tool, header or library has an error of another class
         cause = shorten(f"{type(error).__name__}: {error}", 120)
         return (

@@ -29,7 +29,7 @@ References: Alistarh et al. 2017, QSGD (arXiv:1610.02132); Vargaftik et al. 2022
 """
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -43,7 +43,9 @@ Blocks: TypeAlias = int | tuple[int, ...]
 """The length of all blocks, of which the last may be shorter; or the length of each."""
 
 BLOCK = 64
-"""Elements that share a short scale, unless a codec says otherwise."""
+"""Elements that share a short scale, below 16 bits."""
+WIDE_BLOCK = 256
+"""Elements that share a short scale at 16 bits."""
 LEAST_SCALE, MOST_SCALE = 2.0**-120, 2.0**126
 """The range in which a scale and its reciprocal are normal numbers of float32."""
 LEAST_WIDE_SCALE = 2.0**-1000
@@ -83,6 +85,15 @@ class Quantizer:
     @property
     def lowest(self) -> float:
         return -1.0 if self.scale == "least squares" else -self.highest
+
+    @property
+    def short_block(self) -> int:
+        """The number of elements that share a short scale."""
+        return WIDE_BLOCK if self.bits == 16 else BLOCK
+
+    def count_scale_bytes(self, size: int) -> int:
+        """Return the bytes of the short scales of `size` elements."""
+        return 2 * -(-size // self.short_block)
 
     def round_blocks(self, values: Tensor, length: int, stream: int = 0, first: int = 0) -> tuple[Tensor, Tensor]:
         """Return the levels of `values: (n,)`, and the scale of each block of `length` elements.
@@ -155,13 +166,26 @@ class Quantizer:
         half = self.highest + 0.5
         largest = _find_largest(blocks).clamp(min=LEAST_SCALE)
         units = blocks * largest.reciprocal()  # at most 1, so that no square overflows or underflows
-        squares = _sum_halves(units * units)
+        squares = _sum_eights(units * units)
         gains: Tensor | float = half * WITHIN_LEVELS
         if self.bits == 2:
             gains = (squares.clamp(min=LEAST_SUM).reciprocal() * TWO_BIT_SQUARES).sqrt()
         levels = (units * gains + half).nan_to_num(0.0).clamp(0, 2 * self.highest).floor() - self.highest
-        scales = squares / _sum_halves(levels * units).clamp(min=LEAST_SUM) * largest
+        scales = squares / _sum_eights(levels * units).clamp(min=LEAST_SUM) * largest
         return levels, torch.where(scales < MOST_SCALE, _cut_to_bfloat16(scales, 0x8000), torch.nan)
+
+
+class Code(Protocol):
+    """What primitives use of a `compression.codec.Codec`."""
+
+    @property
+    def short_quantizer(self) -> Quantizer | None: ...
+
+    def count_bytes(self, size: int) -> int: ...
+
+    def pack(self, values: Tensor) -> Tensor: ...
+
+    def unpack(self, message: Tensor, size: int) -> Tensor: ...
 
 
 def cut_blocks(values: Tensor, length: int) -> Tensor:
@@ -258,6 +282,11 @@ def _sum_halves(blocks: Tensor) -> Tensor:
     while (half := blocks.shape[1] // 2) > 0:
         blocks = blocks[:, :half] + blocks[:, half:]
     return blocks
+
+
+def _sum_eights(blocks: Tensor) -> Tensor:
+    """Return the sum of each row of 64, by way of the sums of each eight, which is the order of a rotated block."""
+    return _sum_halves(_sum_halves(blocks.view(-1, 8)).view(-1, 8))
 
 
 def _round_to_steps(blocks: Tensor, scales: Tensor) -> Tensor:

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy, one_hot, pad
 
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.config.loading import validate_sections
 from decentral.data.loading import load_data
 
@@ -62,9 +62,7 @@ def compute_gradients(x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
 
 def round_rows(rows: Tensor) -> Tensor:
     padded = pad(rows, (0, -rows.shape[1] % 64)).reshape(-1)
-    packed, rounded = torch.empty(CODES[2].count_bytes(len(padded)), dtype=torch.uint8), torch.zeros_like(padded)
-    CODES[2].encode(padded, packed)
-    CODES[2].add_(rounded, packed)
+    rounded = CODES[2].unpack(CODES[2].pack(padded), len(padded)).to(padded.dtype)
     return rounded.view(len(rows), -1)[:, : rows.shape[1]]
 
 

@@ -17,7 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.algorithms.compressed.low_rank_factors import split_layout
 from decentral.compression.trees.block_codes import TREE_CODES
-from decentral.compression.trees.norms import Matrix
+from decentral.compression.trees.matrix import Matrix
 from decentral.config import Experiment
 from decentral.data.dataset import Data
 from decentral.data.minibatches import Minibatches

@@ -9,12 +9,14 @@ from time import thread_time
 
 import torch
 
-from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
 from decentral.compression.trees.bucket import BucketRoutes
-from decentral.compression.trees.codec import NORM_PADDING, Operands
-from decentral.compression.trees.dispatch import choose_codec
+from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
-from decentral.compression.trees.norms import Matrix
+from decentral.primitives.hops import decode_pieces_, encode_pieces_
+from decentral.primitives.norms import measure_norms_
+from decentral.primitives.pieces import Operands, PieceTable
+from decentral.primitives.warm_up import load_tree_loops
 from decentral.topology.trees.routes import Routes
 
 CPU = torch.device("cpu")
@@ -24,17 +26,18 @@ def time_codec(matrix: Matrix, bits: int, repetitions: int) -> dict[str, float]:
     """Return the median processor seconds of a copy and of each part of a leaf's work, which take turns."""
     routes = BucketRoutes([matrix], Routes.of_complete_graph(1).packing, 0, bits)
     pieces = [piece for hop in routes.hops for chunk in hop.sums for piece in routes.list_pieces(chunk)]
-    codec = choose_codec(CPU)(routes.slots, pieces, bits, 1, CPU)
+    table = PieceTable(routes.slots, pieces, TREE_CODES[bits], 1, CPU)
     source = torch.randn(matrix.size)
-    norms = torch.zeros(routes.norm_buffer + NORM_PADDING, dtype=torch.uint8)
+    norms = torch.zeros(routes.norm_buffer, dtype=torch.uint8)
     messages = torch.zeros(routes.sizes[1], dtype=torch.uint8)
     errors = torch.zeros(matrix.size * has_error_feedback(bits))
-    operands = Operands(torch.zeros_like(source), norms, messages, errors, TreeMemory().nonfinite, 1)
+    gradient = torch.zeros_like(source)
+    operands = Operands(norms, messages, errors, TreeMemory().nonfinite, 1)
     parts = {
-        "copy": lambda: operands.gradient.copy_(source),
-        "norms": lambda: codec.measure(operands),
-        "encode": lambda: codec.encode(operands, 0, len(pieces)),
-        "decode": lambda: codec.decode(operands),
+        "copy": lambda: gradient.copy_(source),
+        "norms": lambda: measure_norms_(gradient, norms, table),
+        "encode": lambda: encode_pieces_(gradient, operands, table, 0, len(pieces)),
+        "decode": lambda: decode_pieces_(gradient, operands, table),
     }
     times_s: dict[str, list[float]] = {name: [] for name in parts}
     for _ in range(repetitions):
@@ -51,6 +54,7 @@ def main() -> None:
     parser.add_argument("--repetitions", type=int, default=9)
     given = parser.parse_args()
     torch.set_num_threads(1)
+    load_tree_loops()
     matrix = Matrix(*given.shape)
     print("bits | copy, ns per element | encoding with norms, scaling and rotation, copies | decoding, copies")
     for bits in (8, 4, 2, 1):

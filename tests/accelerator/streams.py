@@ -22,6 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 
 from decentral.compression.compressor import Compressor
 from decentral.interface.peer import LossAndGradient
+from decentral.primitives.sweep import sweep
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.gpu.streams import CommStream
 from decentral.runtime.transport.groups.collectives import GlooGroup
@@ -330,8 +331,9 @@ def _watch_method(patch: pytest.MonkeyPatch, name: str, reads: Sequence[str], wr
 def pretend_gpu() -> Iterator[None]:
     """Let tensors in main memory pass for a GPU's: no compiled sums, and streams of this module."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("interface.peer", "algorithms.tracking.laplacian_update", "compression.fusion.fused_pass"):
+        for module in ("interface.peer", "algorithms.tracking.laplacian_update"):
             patch.setattr(f"decentral.{module}.is_fusible", lambda _: False)
+        patch.setattr(sweep, "has_loop", False)
         _watch_method(patch, "_dispatch_encode", ("x", "reference", "target"), ("target", "out"))
         _watch_method(patch, "decode", ("message",), ("out",))
         _watch_method(patch, "add", ("messages",), ("x",))

@@ -21,14 +21,14 @@ from unittest.mock import patch
 import networkx as nx
 import torch
 
-from decentral.compression import Space, build_compressor, building, compressor
-from decentral.compression.fusion import fused_pass
-from decentral.compression.stream_code_table import CODES
+from decentral.compression import Space, build_compressor, building, compressor, fused_pass
+from decentral.compression.stream_codes import CODES
 from decentral.compression.trees import bucket
-from decentral.compression.trees.block_codes import is_rotated
+from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
+from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
-from decentral.compression.trees.norms import Matrix
 from decentral.primitives import dispatch
+from decentral.primitives.norms import measure_norms_
 from decentral.runtime.trees.average import TreeAverage, TreeRank
 from decentral.topology.trees.routes import Routes
 from tests.algorithms.contract.small_experiments import DIGITS, prepared, simulated
@@ -71,7 +71,6 @@ def use_kernels() -> None:
     for name, module in [*sys.modules.items()]:
         if name.startswith("decentral.") and vars(module).get("runs_on_kernels") is original:
             module.runs_on_kernels = runs_on_kernels
-    fused_pass.is_fusible = lambda _: False
     compressor.check_later = lambda *_: None
 
 
@@ -142,9 +141,6 @@ def run_compressors() -> None:
 
 def run_trees() -> None:
     """Build a rank's average, and then average several buckets on several graphs, in several steps."""
-    from decentral.compression.kernels.tree_codec import TritonCodec
-
-    bucket.choose_codec = lambda _: TritonCodec
     packings = [
         Routes.of_graph(graph).packing for graph in (nx.path_graph(2), nx.cycle_graph(5), nx.complete_graph(16))
     ]
@@ -156,10 +152,11 @@ def run_trees() -> None:
             )
             for step, skipped in ((1, 0), (2, 1), (16, 0)):
                 gradient = torch.zeros(skipped + sum(matrix.size for matrix in matrices), dtype=dtype)[skipped:]
-                operands = program.allocate(gradient, gradient.float(), TreeMemory().nonfinite, step)
+                errors = torch.zeros(len(gradient) * has_error_feedback(bits))
+                operands = program.allocate(gradient, errors, TreeMemory().nonfinite, step)
                 if is_rotated(bits):
-                    program.codec.measure(operands)
-                for stage in program.list_hop_stages(operands):
+                    measure_norms_(gradient, operands.norms, program.table)
+                for stage in program.list_hop_stages(gradient, operands):
                     stage.compute()
 
 

@@ -4,8 +4,8 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.updates.quasi_global_momentum import _take_mean
-from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.fused_pass import FusedPass, begin_pass
+from decentral.compression.stream_codes import CODES
 from tests.compression.block_vectors import draw
 
 GUARD = 171

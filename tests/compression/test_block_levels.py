@@ -4,24 +4,25 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.compression.block_levels import BlockLevels
+from decentral.compression.fused_pass import begin_pass, decode_message
+from decentral.compression.stream_codes import CODES
 from tests.compression.block_vectors import DTYPES, WIDTHS, draw
 from tests.compression.reference import round_by_blocks
 
 
-def encode(levels: BlockLevels, values: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
-    length = levels.count_bytes(len(values))
+def encode(bits: int, values: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
+    length = CODES[bits].count_bytes(len(values))
     out = torch.full((length + 4,), 171, dtype=torch.uint8)
-    levels.encode(values, out[1:], reference)  # at an odd address
+    fused = begin_pass(values)
+    fused.encode(bits, out[1:], values, reference)  # at an odd address
+    fused.run()
     assert out[0] == 171
     assert (out[length + 1 :] == 171).all()
     return out[1 : length + 1]
 
 
 def round_trip(bits: int, values: torch.Tensor) -> torch.Tensor:
-    decoded = torch.zeros_like(values)
-    BlockLevels(bits).add_(decoded, encode(BlockLevels(bits), values))
-    return decoded
+    return decode_message(bits, encode(bits, values), len(values))
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -30,7 +31,9 @@ def test_decoded_numbers_are_those_of_the_definition(dtype):
         for size in (0, 1, 7, 64, 333, 4099):
             values, reference, target = draw(size, dtype), draw(size + 1, dtype)[1:], draw(size + 2, dtype)[2:]
             expected = target.numpy() - 0.3 * round_by_blocks((values - reference).numpy(), bits)
-            BlockLevels(bits).add_(target, encode(BlockLevels(bits), values, reference), -0.3)
+            fused = begin_pass(target)
+            fused.add_decoded_(target, bits, [encode(bits, values, reference)], -0.3)
+            fused.run()
             np.testing.assert_array_equal(target.numpy(), expected)
 
 
@@ -54,12 +57,14 @@ def test_zeros_stay_zeros_and_what_is_not_finite_shows():
 
 
 def test_equal_numbers_beside_others_do_not_differ_at_16_bits():
-    levels, one, difference = BlockLevels(16), draw(256), torch.zeros(256)
+    one, difference = draw(256), torch.zeros(256)
     other = torch.cat([one[:100] * 1.7, one[100:]])
-    levels.add_difference_(difference, encode(levels, other), encode(levels, one))
+    fused = begin_pass(difference)
+    fused.add_differences_(difference, 16, encode(16, other), [encode(16, one)])
+    fused.run()
     assert not difference[100:].any()
     torch.testing.assert_close(difference, other - one, rtol=0, atol=2e-4 * other.abs().max().item())
 
 
 def test_scales_add_little():
-    assert [BlockLevels(bits).count_bytes(1024) for bits in WIDTHS] == [2056, 1056, 544, 288, 160]
+    assert [CODES[bits].count_bytes(1024) for bits in WIDTHS] == [2056, 1056, 544, 288, 160]

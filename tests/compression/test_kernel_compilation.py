@@ -69,7 +69,7 @@ def test_all_kernels_compile_and_round_each_operation_by_itself(results: dict[st
 def test_groups_of_all_sizes_share_a_kernel(results: dict[str, Any]) -> None:
     """The owner's kernel unrolled the offers, so each lost member cost a compilation of up to 21 s within a step."""
     assert [compilation["caller"] for compilation in list_compilations(results, "groups")] == ["nobody"]
-    assert results["groups"]["launches"] == {"passes._run_pass": 4}  # all but the first, for which torch stood in
+    assert results["groups"]["launches"] == {"sweep._sweep": 4}  # all but the first, for which torch stood in
 
 
 def test_nodes_of_all_degrees_share_their_kernels(results: dict[str, Any]) -> None:

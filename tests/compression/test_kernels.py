@@ -25,23 +25,17 @@ from decentral.compression import (
     building,
     casting,
     compressor,
+    fused_pass,
     remainders,
 )
 from decentral.compression.deferred_checks import check_counts
-from decentral.compression.fusion import fused_pass
-from decentral.compression.stream_code_table import CODES
 from decentral.errors import DivergedError
 from decentral.interface.resets import Resets
 from tests.algorithms.contract.problems import flat, graph
 from tests.algorithms.contract.runs import sgd, simulate
-from tests.compression.block_vectors import WIDTHS
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
 from tests.compression.fused_operations import (
-    GUARD,
-    draw_awkward,
     mix_with_neighbors_,
-    run_all_operations,
-    run_owner_pass,
 )
 from tests.compression.remainder_checks import check_both_passes
 from tests.primitives.triton_interpreter import PLACE, interpreter  # noqa: F401
@@ -261,47 +255,9 @@ def test_choco_over_kernels_has_the_models_of_main_memory(compression: str) -> N
 
 
 def use_pass_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let each pass wait for its kernel, so that torch never stands in."""
-    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
-    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
-    monkeypatch.delattr(fused_pass, "run_by_torch")
-    monkeypatch.setattr("decentral.compression.kernels.passes.request_kernel", lambda *_, **__: True)
-
-
-@pytest.mark.parametrize("bits", WIDTHS)
-def test_an_owner_averages_any_number_of_offers(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The offers have odd and even lengths and addresses, and the bytes after the mean must stay."""
-
-    def average(place: str) -> Iterator[Tensor]:
-        for size, members, skipped in ((1, 3, 0), (1029, 5, 0), (1032, 2, 1), (1040, 4, 1)):
-            nbytes = CODES[bits].count_bytes(size)
-            messages = torch.full((members, nbytes + 5), GUARD, dtype=torch.uint8)
-            for member in range(1, members):
-                messages[member, skipped : skipped + nbytes] = CODES[bits].pack(drawn(size, seed=member))
-            messages = messages.to(place)
-            mean, *offers = messages[:, skipped:]
-            total = drawn(size).to(place)
-            run_owner_pass(total, bits, mean, offers)
-            yield from (total, messages)
-
-    expected = [*average("cpu")]
-    use_pass_kernels(monkeypatch)
-    for found, required in zip(average(PLACE), expected, strict=True):
-        assert same_bits(found.cpu(), required)
-
-
-@pytest.mark.parametrize("bits", WIDTHS)
-def test_a_fused_pass_has_the_bytes_of_main_memory(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run_passes(place: str) -> Iterator[Tensor]:
-        for size in (1, 333, 1024, 2051):
-            values = draw_awkward(size, torch.float32).to(place)
-            yield from run_all_operations(fused_pass.begin_pass(values), bits, values, has_norm=False)[0]
-
-    expected = [*run_passes("cpu")]
-    use_pass_kernels(monkeypatch)
-    for found, required in zip(run_passes(PLACE), expected, strict=True):
-        np.testing.assert_array_equal(found.cpu().numpy(), required.numpy())
-        assert found._version > 0
+    """Let each pass wait for its kernel, so that the definition never stands in."""
+    monkeypatch.setattr("decentral.primitives.dispatch.runs_on_kernels", lambda _: True)
+    monkeypatch.setattr("decentral.primitives.kernels.sweep.request_kernel", lambda *_, **__: True)
 
 
 def test_a_pass_for_each_neighbor_has_the_bits_of_one_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -312,11 +268,11 @@ def test_a_pass_for_each_neighbor_has_the_bits_of_one_for_all(monkeypatch: pytes
     monkeypatch.setattr(quasi_global_momentum, "runs_on_kernels", lambda _: True)
     mix_with_neighbors_(found, [neighbor.to(PLACE) for neighbor in neighbors])
     assert same_bits(found.cpu(), expected)
+    assert found._version > 0
 
 
 def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
-    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
+    use_pass_kernels(monkeypatch)
     ones = torch.ones(8, device=PLACE)
     for x, has_norm in ((ones.double(), False), (ones.clone()[::2], False), (ones[:4], True)):
         fused = fused_pass.begin_pass(x)

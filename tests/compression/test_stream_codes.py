@@ -1,13 +1,14 @@
-"""Each code of the table keeps the promises of `StreamCode`, and a further code needs only its three functions."""
+"""Each codec of the table keeps what streams need, and a further one needs only its three functions."""
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.fused_pass import begin_pass, decode_message
-from decentral.compression.stream_code import StreamCode
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.codec import NO_KEY, Codec
+from decentral.compression.fused_pass import begin_pass, decode_message
+from decentral.compression.random_key import RandomKey
+from decentral.compression.stream_codes import CODES
 from tests.algorithms.contract.fixed_schedules import build_method, pace
 from tests.algorithms.contract.problems import Quadratics
 from tests.algorithms.contract.runs import simulate
@@ -59,16 +60,16 @@ def test_a_number_that_is_not_finite_shows_at_the_receiver(bits: int) -> None:
         assert not round_trip(bits, values).isfinite().all()
 
 
-class Float32(StreamCode):
+class Float32(Codec):
     """A code that has no compiled version."""
 
     def count_bytes(self, size: int) -> int:
         return 4 * size
 
-    def pack(self, values: Tensor) -> Tensor:
+    def pack(self, values: Tensor, key: RandomKey = NO_KEY) -> Tensor:
         return values.float().view(torch.uint8)
 
-    def unpack(self, message: Tensor, size: int) -> Tensor:
+    def unpack(self, message: Tensor, size: int, key: RandomKey = NO_KEY) -> Tensor:
         return message.view(torch.float32)
 
 

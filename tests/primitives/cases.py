@@ -6,6 +6,11 @@ from typing import Any
 import torch
 
 from decentral.primitives.bits import count_packed_bytes, pack_bits, unpack_bits
+from decentral.primitives.hops import decode_pieces_, encode_pieces_
+from decentral.primitives.norms import measure_norms_
+from decentral.primitives.sweep import sweep
+from tests.primitives.sweep_cases import list_sweeps
+from tests.primitives.tree_cases import list_decodings, list_encodings, list_measurements
 
 Cases = Iterator[tuple[Any, ...]]
 SIZES = (0, 1, 7, 64, 333)
@@ -31,5 +36,9 @@ def list_unpackings() -> Cases:
 CASES: dict[Any, Callable[[], Cases]] = {
     pack_bits: list_packings,
     unpack_bits: list_unpackings,
+    measure_norms_: list_measurements,
+    encode_pieces_: list_encodings,
+    decode_pieces_: list_decodings,
+    sweep: list_sweeps,
 }
 """For each primitive, a function that yields the same new arguments in each call."""

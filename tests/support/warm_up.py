@@ -10,10 +10,9 @@ from importlib import import_module
 import torch
 
 from decentral import compression
-from decentral.compression.fusion.tree_codec import load_kernels
 from decentral.compression.registry import COMPRESSORS
-from decentral.compression.trees.block_codes import TREE_CODES
 from decentral.interface import fused
+from decentral.primitives.warm_up import load_sweep_loop, load_tree_loops
 
 LATE_IMPORTS = ("torch._dynamo", "torch.distributed.checkpoint", "torch.distributed.fsdp", "torch.distributed.run")
 
@@ -22,7 +21,8 @@ if __name__ == "__main__":
         fused.warm_up(dtype)
     for name in COMPRESSORS:
         compression.warm_up(compression.to_section(name), torch.float32)
-    for bits in TREE_CODES:
-        load_kernels(bits)
+    for dtype in (torch.float32, torch.float64):
+        load_sweep_loop(dtype)
+    load_tree_loops()
     for module in LATE_IMPORTS:
         import_module(module)

@@ -31,8 +31,8 @@ from decentral.compression.trees.block_codes import Bits, has_error_feedback
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
 from decentral.compression.trees.bucket_average import BucketAverage
 from decentral.compression.trees.masks import Masks, Weights
+from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
-from decentral.compression.trees.norms import Matrix
 from decentral.config.options import Internal
 from decentral.config.resolved_methods import given
 from decentral.interface.algorithm import RunData

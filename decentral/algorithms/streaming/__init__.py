@@ -17,5 +17,5 @@ For free-running ones, begin with `free_running`:
     the model         model_access, shadow, due_fragments, device_copies, allocation
     pace and limits   pace, adaptation, rearrangement, pass_watch, statistics, costs, prediction
 
-The encodings of a fragment's numbers are listed in `decentral.compression.stream_code_table`.
+The encodings of a fragment's numbers are listed in `decentral.compression.stream_codes`.
 """

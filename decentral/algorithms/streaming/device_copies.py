@@ -19,7 +19,7 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.fused_pass import begin_pass
+from decentral.compression.fused_pass import begin_pass
 from decentral.interface.fused import is_fusible
 
 _LEAST_FUSED = 1 << 17  # numbers; for fewer, two operations of torch are faster

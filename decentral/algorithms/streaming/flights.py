@@ -17,8 +17,8 @@ from decentral.algorithms.streaming.pace_choice import StepTimer
 from decentral.algorithms.streaming.pass_schedule import PassPace
 from decentral.algorithms.streaming.stream_options import StreamMixer
 from decentral.algorithms.streaming.timetable import ScheduledExchange
-from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.stream_codes import CODES
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
 from decentral.interface.resets import ResetPhase
 from decentral.primitives.dispatch import runs_on_kernels

@@ -44,8 +44,8 @@ from decentral.algorithms.streaming.state import StreamsState
 from decentral.algorithms.streaming.statistics import read_choices, read_pass_statistics
 from decentral.algorithms.streaming.stream_options import StreamMixer
 from decentral.algorithms.streaming.streaming_node import StreamingNode
-from decentral.compression.fusion.fused_pass import decode_message
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.fused_pass import decode_message
+from decentral.compression.stream_codes import CODES
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Message, Payload, Peer

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import networkx as nx
 
-from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.compression.stream_codes import CODES, FULL_BITS
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.topology.topology import Topology

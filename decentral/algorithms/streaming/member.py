@@ -10,7 +10,7 @@ from torch import Tensor
 from decentral.algorithms.streaming.messages import Act, Head, Numbers, add_differences_
 from decentral.algorithms.streaming.state import Hold, Offer, StreamsState
 from decentral.algorithms.streaming.streaming_node import StreamingNode
-from decentral.compression.fusion.fused_pass import FusedPass
+from decentral.compression.fused_pass import FusedPass
 
 MOST_MISSED = 4
 """How many exchanges of a fragment in a row a member simply declines, if it is busy with a group that crosses theirs.

@@ -16,8 +16,8 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.fused_pass import FusedPass, Vector
-from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.compression.fused_pass import FusedPass, Vector
+from decentral.compression.stream_codes import CODES, FULL_BITS
 from decentral.interface.peer import Payload
 
 _HEAD = Struct("<3B?IIIIfdfIIIfB?")  # the fields of `Head`, in their order

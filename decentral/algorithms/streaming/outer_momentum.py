@@ -30,7 +30,7 @@ from torch import Tensor
 
 from decentral.algorithms.streaming.stability import compute_share
 from decentral.algorithms.streaming.stream_options import StreamMixer
-from decentral.compression.fusion.fused_pass import FusedPass, Vector
+from decentral.compression.fused_pass import FusedPass, Vector
 
 
 @dataclass(slots=True)

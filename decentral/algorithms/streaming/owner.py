@@ -24,7 +24,7 @@ from decentral.algorithms.streaming.messages import Act, Head, Numbers, add_diff
 from decentral.algorithms.streaming.node_weights import weigh_offers
 from decentral.algorithms.streaming.state import OwnerPoll
 from decentral.algorithms.streaming.streaming_node import StreamingNode
-from decentral.compression.fusion.fused_pass import FusedPass, Vector
+from decentral.compression.fused_pass import FusedPass, Vector
 
 _LOOKAHEAD = 8  # free fragments that an owner looks at, so that thousands of fragments take no longer than a few
 

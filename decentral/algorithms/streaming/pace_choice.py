@@ -17,9 +17,9 @@ import torch
 
 from decentral.algorithms.streaming.groups import Stream, color_streams
 from decentral.algorithms.streaming.pass_schedule import PassPace
-from decentral.compression.block_levels import BLOCK
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
+from decentral.primitives.quantizer import BLOCK
 
 WARMUP_STEPS = 8
 """The steps before the choice."""

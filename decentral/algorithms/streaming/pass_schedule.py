@@ -19,9 +19,9 @@ from pydantic import Field
 from decentral.algorithms.streaming.groups import Stream, color_streams
 from decentral.algorithms.streaming.stream_options import FRAGMENTS, cut_fragments
 from decentral.algorithms.streaming.timetable import Batch, ScheduledExchange, Stage, Timetable
-from decentral.compression.block_levels import BLOCK
 from decentral.config.section import Section
 from decentral.errors import ConfigError
+from decentral.primitives.quantizer import BLOCK
 
 MAX_IN_FLIGHT = 128
 """The most messages in flight on a link. If nodes share memory, each takes a file and room in a socket's buffer."""

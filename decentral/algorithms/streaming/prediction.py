@@ -9,7 +9,7 @@ from decentral.algorithms.streaming.device_copies import BUFFER_SHARE
 from decentral.algorithms.streaming.groups import Stream
 from decentral.algorithms.streaming.shadow import OFFSET_BITS
 from decentral.algorithms.streaming.stream_options import StreamMixer
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.interface.processor import PassConditions, PassPrediction
 
 

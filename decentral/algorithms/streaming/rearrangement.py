@@ -16,7 +16,7 @@ from decentral.algorithms.streaming.groups import Stream
 from decentral.algorithms.streaming.messages import Act, Head
 from decentral.algorithms.streaming.state import OwnerPoll
 from decentral.algorithms.streaming.streaming_node import StreamingNode
-from decentral.compression.stream_code_table import FULL_BITS
+from decentral.compression.stream_codes import FULL_BITS
 
 SLOWER = 12.0
 """A member is slow in a period if its quickest answer takes this many times as long as those of the fast members."""

@@ -28,14 +28,14 @@ from decentral.algorithms.streaming.pace_choice import WARMUP_STEPS, StepTimer, 
 from decentral.algorithms.streaming.pass_schedule import MAX_IN_FLIGHT, PassPace, PassSchedule, PassTimetable
 from decentral.algorithms.streaming.stream_options import StreamMixer
 from decentral.algorithms.streaming.timetable import Stage, Timetable
-from decentral.compression.fusion.fused_pass import decode_message
-from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.compression.fused_pass import decode_message
+from decentral.compression.stream_codes import CODES, FULL_BITS
 from decentral.config.options import Internal
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
-from decentral.primitives.dispatch import prepare_kernels
+from decentral.primitives.warm_up import prepare_sweeps
 from decentral.topology.topology import Topology
 
 FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]
@@ -121,7 +121,7 @@ class ScheduledStreams(StreamMixer):
         return self._find_timetable(size, *self._find_given_pace(0), False).parts
 
     def init(self, x: Tensor, peer: Peer) -> ScheduledState:
-        prepare_kernels(x)
+        prepare_sweeps(x)
         fragments = len(self.split_model(len(x)))
         references = {
             index: StreamReference(x.clone(), [-1] * fragments)

@@ -20,13 +20,14 @@ from torch import Tensor
 from decentral.algorithms.streaming.allocation import VectorPool
 from decentral.algorithms.streaming.device_copies import CopyEvent, DirectCopies, GPUCopies, Move
 from decentral.algorithms.streaming.due_fragments import DueFragments
-from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.gpu_dispatch import is_on_gpu
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.interface.algorithm import Transient
 from decentral.interface.huge_pages import create_zeros
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog
+from decentral.primitives.warm_up import prepare_sweeps
 
 OFFSET_BITS = 8
 """The code in which offsets are kept."""
@@ -61,6 +62,7 @@ class Shadow(Transient):
         processor: Processor,
         rounds: dict[int, int] | None = None,
     ) -> None:
+        prepare_sweeps(base)
         self.base = base
         self.due = DueFragments()
         self._parts = parts

@@ -15,7 +15,7 @@ from pydantic import Field
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.streaming.groups import Groups, Stream, Width, build_streams, color_streams
 from decentral.algorithms.streaming.stability import find_damping
-from decentral.compression.stream_code_table import FULL_BITS
+from decentral.compression.stream_codes import FULL_BITS
 from decentral.config.options import InFile, Internal
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind

@@ -22,8 +22,8 @@ from decentral.algorithms.streaming.pace import LEAST_PATIENCE
 from decentral.algorithms.streaming.shadow import Shadow
 from decentral.algorithms.streaming.state import Hold, StreamsState, StreamState
 from decentral.algorithms.streaming.stream_options import StreamMixer
-from decentral.compression.fusion.fused_pass import FusedPass, Vector
-from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.compression.fused_pass import FusedPass, Vector
+from decentral.compression.stream_codes import CODES, FULL_BITS
 from decentral.interface.effects import FRAME_ROOM, Outgoing, lend_frame
 from decentral.interface.huge_pages import create_zeros
 from decentral.interface.peer import Peer

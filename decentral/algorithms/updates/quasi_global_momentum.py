@@ -15,12 +15,13 @@ from torch import Tensor
 
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
-from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.fused_pass import FusedPass, Vector, begin_pass
 from decentral.interface.algorithm import buffer
 from decentral.interface.effects import PieceWork
 from decentral.interface.optimizer import GradientPart
 from decentral.interface.peer import Peer, order_terms
-from decentral.primitives.dispatch import prepare_kernels, runs_on_kernels
+from decentral.primitives.dispatch import runs_on_kernels
+from decentral.primitives.warm_up import prepare_sweeps
 
 
 @dataclass(slots=True)
@@ -51,7 +52,7 @@ class MomentumRule(Rescaling, UpdateRule):
     nesterov: bool
 
     def init(self, x: Tensor, peer: Peer) -> MomentumBuffers:  # noqa: ARG002
-        prepare_kernels(x)
+        prepare_sweeps(x)
         return MomentumBuffers(buffer(x), x.new_empty(0))
 
     def follow_jump(self, state: GossipState) -> None:

@@ -13,12 +13,14 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from decentral.compression.block_levels import BLOCK
-from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
-from decentral.compression.trees.codec import NORM_PADDING, Operands, Piece, Slot
-from decentral.compression.trees.dispatch import choose_codec
+from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
 from decentral.compression.trees.header import count_header_bytes
-from decentral.compression.trees.norms import Matrix
+from decentral.compression.trees.matrix import Matrix
+from decentral.primitives.dispatch import can_run_kernels, runs_on_kernels
+from decentral.primitives.hops import decode_pieces_, encode_pieces_
+from decentral.primitives.pieces import Operands, Piece, PieceTable, Slot
+from decentral.primitives.quantizer import BLOCK
+from decentral.primitives.warm_up import prepare_tree_loops
 from decentral.topology.trees.hops import Chunk, Hop, Stage, Transfer, divide_among_trees, plan_hops
 from decentral.topology.trees.packing import Packing
 
@@ -86,16 +88,20 @@ class BucketProgram:
         by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
         self._first_pieces = [*accumulate(map(len, by_hop), initial=0)]
         pieces = [piece for hop_pieces in by_hop for piece in hop_pieces]
-        self.codec = choose_codec(device)(routes.slots, pieces, routes.bits, terms, device)
+        self.table = PieceTable(routes.slots, pieces, TREE_CODES[routes.bits], terms, device)
+        if device.type == "cuda" and can_run_kernels(device):
+            from decentral.primitives.kernels.hops import upload_tasks
+
+            upload_tasks(self.table)  # on this thread's stream, for which all lanes wait
         self._union_plans: dict[int, tuple[list[Hop], int]] = {}  # by the bytes of the vector
 
     def allocate(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> Operands:
         """Return the operands of one average, with new memory for its norms and messages."""
         routes = self.routes
         norm_bytes = routes.sizes[0] if self._has_collective else routes.norm_buffer  # a collective needs no inbox
-        norms = gradient.new_empty(norm_bytes + NORM_PADDING, dtype=torch.uint8)
+        norms = gradient.new_empty(norm_bytes, dtype=torch.uint8)
         messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
-        return Operands(gradient, norms, messages, errors, nonfinite, step)
+        return Operands(norms, messages, errors, nonfinite, step)
 
     def list_norm_stages(self, operands: Operands) -> list[Stage[Tensor]]:
         """Return the stages that replace the node's header and norms by the maximum over all nodes."""
@@ -103,15 +109,15 @@ class BucketProgram:
             return [Stage(lambda: None, maximum=operands.norms[: self.routes.sizes[0]])]
         return _list_byte_stages(operands.norms, self.routes.norm_hops, _take_maxima)
 
-    def list_hop_stages(self, operands: Operands) -> list[Stage[Tensor]]:
+    def list_hop_stages(self, gradient: Tensor, operands: Operands) -> list[Stage[Tensor]]:
         """Return the stages that make the gradient the mean, once the nodes have the same norms."""
         routes = self.routes
         stages = []
         for hop, first, stop in zip(routes.hops, self._first_pieces, self._first_pieces[1:], strict=False):
             sends = _view_spans(operands.messages, hop.sends, routes.block_bytes)
             receives = _view_spans(operands.messages, hop.receives, routes.block_bytes)
-            stages.append(Stage(partial(self.codec.encode, operands, first, stop), sends, receives))
-        return [*stages, Stage(partial(self.codec.decode, operands))]
+            stages.append(Stage(partial(encode_pieces_, gradient, operands, self.table, first, stop), sends, receives))
+        return [*stages, Stage(partial(decode_pieces_, gradient, operands, self.table))]
 
     def list_union_stages(self, parts: Sequence[Tensor]) -> tuple[Sequence[Tensor], list[Stage[Tensor]]]:
         """Return copies of some vectors of uint8, and the stages that set each bit of them that any node has set."""
@@ -123,6 +129,15 @@ class BucketProgram:
         buffer = parts[0].new_empty(buffer_bytes)
         union = torch.cat([*parts], out=buffer[:nbytes])
         return union.split(sizes), _list_byte_stages(buffer, hops, _take_union)  # type: ignore[no-untyped-call]
+
+
+def prepare_averages(bits: int, like: Tensor) -> None:
+    """Compile what averages gradients with the dtype and the device of `like`, before a step would wait for it."""
+    prepare_tree_loops(like)
+    if runs_on_kernels(like):
+        from decentral.primitives.kernels.hops import compile_hops
+
+        compile_hops(TREE_CODES[bits], has_error_feedback(bits), like.dtype, like.device)
 
 
 def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:

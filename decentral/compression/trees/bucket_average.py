@@ -3,8 +3,6 @@
 A script may accumulate gradients without `no_sync`. Its gradient g then contains the last mean b, and the errors of all
 backward passes would add up. So if all nodes have the same b, they average g - b, and add b afterwards. They learn that
 only with the norms, which therefore fit |g - b| + |b| / 16, and so either vector.
-
-Everything here is in torch's operations, and works with any codec.
 """
 
 from collections.abc import Sequence
@@ -17,6 +15,7 @@ from decentral.compression.trees.bucket import BucketProgram
 from decentral.compression.trees.header import Header
 from decentral.compression.trees.masks import Masks, Weights, find_signature, pack_support, unpack_zeros
 from decentral.compression.trees.memory import StepCount
+from decentral.primitives.norms import measure_norms_
 from decentral.topology.trees.hops import Stage
 
 ACCUMULATED_SHARE = 1 / 16
@@ -49,6 +48,7 @@ class BucketAverage:
         accumulated: Accumulated | None = None,
     ) -> None:
         self._program = program
+        self._gradient = gradient
         self._operands = program.allocate(gradient, errors, nonfinite, count.step)
         self._count = count
         self._masks = masks
@@ -59,7 +59,7 @@ class BucketAverage:
     def list_stages(self) -> list[Stage[Tensor]]:
         """Return the stages of the norms and of the messages."""
         program = self._program
-        hop_stages = program.list_hop_stages(self._operands)
+        hop_stages = program.list_hop_stages(self._gradient, self._operands)
         if not is_rotated(program.routes.bits):
             return hop_stages
         header = Header(self._operands.norms, len(self._weights))
@@ -87,24 +87,23 @@ class BucketAverage:
         """Write the header and the norms."""
         header.begin(self._count.earlier)
         self._search_masks(header)
-        measured = self._operands
+        measured = self._gradient
         if self._accumulated is not None:
             mean, copies = self._accumulated
             mean.nan_to_num_(0.0, 0.0, 0.0)  # or a mean that the script has dropped since could spoil this one
             header.claim_checksum(mean)
-            sizes = measured.gradient.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
-            measured = measured._replace(gradient=sizes)
-        self._program.codec.measure(measured)
+            measured = measured.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
+        measure_norms_(measured, self._operands.norms, self._program.table)
 
     def _search_masks(self, header: Header) -> None:
         for index, (weights, matrix) in enumerate(zip(self._weights, self._program.routes.matrices, strict=True)):
             signature = None
             if self._masks.is_due(weights, matrix):
-                signature = find_signature(weights, self._cut(self._operands.gradient, index).view(matrix))
+                signature = find_signature(weights, self._cut(self._gradient, index).view(matrix))
             if signature is not None:
                 header.claim_signature(index, signature)
             if signature is not None or weights.number in self._masks.sizes:
-                self._supports[index] = pack_support(self._cut(self._operands.gradient, index))
+                self._supports[index] = pack_support(self._cut(self._gradient, index))
 
     def _read_header(self, header: Header) -> None:
         self._count.adopt(header.count)
@@ -117,15 +116,15 @@ class BucketAverage:
         if self._accumulated is not None:
             mean, copies = self._accumulated
             mean.masked_fill_(~header.has_common_checksum(), -0.0)  # whose addition changes no bit, not even of a zero
-            self._operands.gradient.sub_(mean, alpha=copies)
+            self._gradient.sub_(mean, alpha=copies)
 
     def _add_accumulated(self) -> None:
         if self._accumulated is not None:
-            self._operands.gradient.add_(self._accumulated.mean)
+            self._gradient.add_(self._accumulated.mean)
 
     def _restore_zeros(self, union: Sequence[Tensor]) -> None:
         for index, support in zip(self._supports, union, strict=True):
-            mean = self._cut(self._operands.gradient, index)
+            mean = self._cut(self._gradient, index)
             zeros = unpack_zeros(support, len(mean))
             mean.masked_fill_(zeros, 0.0)
             if len(self._operands.errors):

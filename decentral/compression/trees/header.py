@@ -14,7 +14,8 @@ that makes no claim sends 255 in both places.
 import torch
 from torch import Tensor
 
-COUNT_BYTES = 4
+from decentral.primitives.pieces import COUNT_BYTES, view_count
+
 CHECKSUM_BYTES = 4
 SIGNATURE_BYTES = 2
 NO_CLAIM = 255
@@ -23,11 +24,6 @@ NO_CLAIM = 255
 def count_header_bytes(parameters: int) -> int:
     """Return the length of the header of a bucket with so many parameters."""
     return COUNT_BYTES + 2 * (CHECKSUM_BYTES + SIGNATURE_BYTES * parameters)
-
-
-def view_count(norms: Tensor) -> Tensor:
-    """Return the number of earlier averages within a bucket's norms, as `(1,)` int32."""
-    return norms[:COUNT_BYTES].view(torch.int32)
 
 
 class Header:

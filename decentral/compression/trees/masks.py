@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decentral.compression.trees.norms import Matrix
+from decentral.compression.trees.matrix import Matrix
 
 LEAST_SHARE = 1 / 128
 """Of a parameter's elements; fewer scattered zeros are taken for chance."""

@@ -102,18 +102,6 @@ class TreeMemory:
         return errors
 
 
-def mark_if_nonfinite_(nonfinite: Tensor, step: int, mean: Tensor) -> None:
-    """Have the errors of a step discarded if a mean that this rank's codec has not seen in full is not finite."""
-    is_finite = mean.sum(dtype=torch.promote_types(mean.dtype, torch.float32)).isfinite()
-    latest = nonfinite[step % 2].view(1)
-    # Other lanes may write the flag at the same time, so it must not be read and written back.
-    if latest.is_cpu:
-        latest.masked_fill_(~is_finite, step)
-    else:
-        marked = torch.where(is_finite, -1, step).to(latest.dtype).view(1)
-        latest.scatter_reduce_(0, torch.zeros_like(latest, dtype=torch.int64), marked, "amax")
-
-
 def _fill_one_storage(parts: Sequence[Tensor], sizes: Sequence[int], device: torch.device) -> bool:
     """Return whether vectors of some sizes follow each other in a storage on the device, which holds nothing else."""
     storage = parts[0].untyped_storage()

@@ -38,6 +38,7 @@ from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.run import experiment_digest
 from decentral.integrations.tree_hook import TreeState, tree_hook
+from decentral.primitives.warm_up import expect_timing
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
@@ -136,6 +137,7 @@ def bench_cluster(
         ConfigError: `wrap` refuses a method.
     """
     world = replace(world, on_linked=None)
+    expect_timing()
     timer = _LoopTimer(world, loop.steps)
     turns: dict[str, Callable[[SleepingLayers], float]] = {
         PLAIN: timer.time_plain,

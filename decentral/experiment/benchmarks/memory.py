@@ -31,6 +31,7 @@ from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_a
 from decentral.experiment.run import experiment_digest
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up
+from decentral.primitives.warm_up import expect_timing
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World
@@ -60,6 +61,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     if main.task.groups or main.task.device.type != "cpu":
         raise ConfigError("bench memory measures one model in CPU memory; give one model, and device: cpu", ("model",))
     warm_up(main.task.dtype)
+    expect_timing()
     recording = Recording(folder, "decentral bench memory", lambda *_: None, writes=world.rank == 0)
     subjects: dict[str, Callable[[], object]] = {
         "plain loop": partial(_train, main, world.rank),

@@ -34,6 +34,7 @@ from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.run import experiment_digest
 from decentral.interface.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
+from decentral.primitives.warm_up import expect_timing
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.driver_building import build_driver
@@ -98,6 +99,7 @@ def bench_step(
         )
     names = select_subjects(prepared, with_baselines, only)
     report(f"preparing {len(names)} rows")
+    expect_timing()
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops
     with ExitStack() as stack:
         ring = None if read_network() is None else Topology.static("ring", nx.cycle_graph(world.size), "metropolis")

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
 from decentral.primitives.bits import choose_code_dtype, count_packed_bytes
 
 
@@ -42,7 +42,18 @@ def _count_vectorized(size: int, bits: int) -> int:
 @jit
 def pack_bytes(packed: Any, codes: Any, bits: Any) -> None:
     """Pack codes of uint8 that fill whole bytes at 1, 2, 4 or 8 bits."""
-    count = codes.size * bits >> 3
+    fill_bytes(packed, codes.size * bits >> 3, codes, codes[: codes.size & ~3].view(np.uint32), bits)
+
+
+@jit
+def unpack_bytes(codes: Any, packed: Any, bits: Any) -> None:
+    """Fill `codes` with what `pack_bytes` has packed."""
+    split_bytes(packed, codes.size * bits >> 3, codes, codes[: codes.size & ~3].view(np.uint32), bits)
+
+
+@subroutine(forceinline=True)
+def fill_bytes(packed: Any, count: Any, codes: Any, quads: Any, bits: Any) -> None:
+    """Pack codes into `count` bytes. `quads` is `codes` as uint32; making that view takes longer than a short loop."""
     if bits == 8:
         for i in range(count):
             packed[i] = codes[i]
@@ -51,18 +62,15 @@ def pack_bytes(packed: Any, codes: Any, bits: Any) -> None:
             packed[i] = codes[2 * i] & 15 | codes[2 * i + 1] << 4
     elif bits == 2:
         for i in range(count):
-            low = codes[4 * i] & 3 | (codes[4 * i + 1] & 3) << 2
-            packed[i] = low | (codes[4 * i + 2] & 3) << 4 | codes[4 * i + 3] << 6
+            packed[i] = np.uint32(np.uint32(quads[i] & 0x03030303) * np.uint32(0x01041040)) >> np.uint32(24)
     else:
-        words = codes.view(np.uint64)
-        for i in range(count):  # the product gathers the lowest bit of each byte in the highest byte
-            packed[i] = (words[i] & np.uint64(0x0101010101010101)) * np.uint64(0x0102040810204080) >> np.uint64(56)
+        for i in range(count):
+            packed[i] = _gather_bits(quads[2 * i]) | _gather_bits(quads[2 * i + 1]) << 4
 
 
-@jit
-def unpack_bytes(codes: Any, packed: Any, bits: Any) -> None:
-    """Fill `codes` with what `pack_bytes` has packed."""
-    count = codes.size * bits >> 3
+@subroutine(forceinline=True)
+def split_bytes(packed: Any, count: Any, codes: Any, quads: Any, bits: Any) -> None:
+    """Undo `fill_bytes`."""
     if bits == 8:
         for i in range(count):
             codes[i] = packed[i]
@@ -73,14 +81,25 @@ def unpack_bytes(codes: Any, packed: Any, bits: Any) -> None:
             codes[2 * i + 1] = byte >> 4
     elif bits == 2:
         for i in range(count):
-            byte = packed[i]
-            for place in range(4):
-                codes[4 * i + place] = byte >> 2 * place & 3
+            halves = np.uint32(packed[i] | packed[i] << 12)
+            quads[i] = (halves | halves << 6) & 0x03030303
     else:
-        words = codes.view(np.uint64)
-        for i in range(count):  # the product has a copy of seven bits every seven places, so no two overlap
-            low = np.uint64(packed[i] & 0x7F) * np.uint64(0x0000040810204081) & np.uint64(0x0001010101010101)
-            words[i] = low | np.uint64(packed[i] >> 7) << np.uint64(56)
+        for i in range(count):
+            byte = packed[i]
+            quads[2 * i] = _spread_bits(byte & 15)
+            quads[2 * i + 1] = _spread_bits(byte >> 4)
+
+
+@subroutine
+def _gather_bits(quad: Any) -> Any:
+    """Return the lowest bits of a word's four bytes, which the product moves to its top."""
+    return np.uint32(np.uint32(quad & 0x01010101) * np.uint32(0x10204080)) >> np.uint32(28)
+
+
+@subroutine
+def _spread_bits(bits: Any) -> Any:
+    """Return a word whose bytes are four bits. The product has a copy of them every seven places."""
+    return np.uint32(np.uint32(bits) * np.uint32(0x00204081)) & np.uint32(0x01010101)
 
 
 @jit

@@ -12,14 +12,14 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 
 from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
-from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.bucket import BucketProgram, BucketRoutes, prepare_averages
 from decentral.compression.trees.bucket_average import Accumulated, BucketAverage
-from decentral.compression.trees.dispatch import prepare_codec
 from decentral.compression.trees.masks import Masks, Weights
-from decentral.compression.trees.memory import StepCount, TreeMemory, mark_if_nonfinite_
-from decentral.compression.trees.norms import Matrix, flatten_as_in_bucket
+from decentral.compression.trees.matrix import Matrix, flatten_as_in_bucket
+from decentral.compression.trees.memory import StepCount, TreeMemory
 from decentral.errors import ConfigError
 from decentral.patches.ddp_internals import count_gradient_hooks
+from decentral.primitives.hops import mark_if_nonfinite_
 from decentral.runtime.shards import get_shard
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 from decentral.runtime.trees.accumulation import Accumulation
@@ -113,7 +113,7 @@ class TreeAverage:
         if self._terms > 1:
             dtypes = {parameter.dtype for parameter in self._numbers}
             for dtype in {torch.float32} if len(place.node_ranks) > 1 else dtypes:  # a node's ranks sum in float32
-                prepare_codec(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
+                prepare_averages(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
 
     def number_parameters(self, parameters: Iterable[Tensor]) -> list[int]:
         """Return the numbers by which the errors of some parameters are kept; new parameters get the next ones."""

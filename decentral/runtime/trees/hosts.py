@@ -11,7 +11,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from decentral.compression.trees.norms import Matrix
+from decentral.compression.trees.matrix import Matrix
 from decentral.topology.trees.hops import Stage
 
 

@@ -14,7 +14,7 @@ from decentral.algorithms.gossip.streaming import Streaming
 from decentral.algorithms.streaming.adaptation import Adaptation
 from decentral.algorithms.streaming.messages import Act, Head, bundle_packets, list_kinds, read_packets
 from decentral.algorithms.streaming.pace import LATE, LEAST_PATIENCE, Pace
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.interface.peer import Peer
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology

@@ -9,7 +9,7 @@ from decentral.algorithms.streaming.groups import build_streams, color_streams
 from decentral.algorithms.streaming.outer_momentum import OuterMomentum
 from decentral.algorithms.streaming.scheduled import ScheduledStreams
 from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, PASS_OUTER_MOMENTA
-from decentral.compression.fusion.fused_pass import begin_pass
+from decentral.compression.fused_pass import begin_pass
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
 from tests.topology.gallery_files import load

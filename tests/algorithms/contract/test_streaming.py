@@ -19,7 +19,7 @@ from decentral.algorithms.streaming.member import MOST_MISSED
 from decentral.algorithms.streaming.messages import Act, Head, Numbers, bundle_packets
 from decentral.algorithms.streaming.streaming_node import StreamingNode
 from decentral.algorithms.updates.inner_step import InnerStep
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.stream_codes import CODES
 from decentral.errors import ConfigError
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
@@ -330,8 +330,7 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     topology = graph("path-2")
     method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=DIMENSION).for_topology(topology)
     values, peer = torch.full((DIMENSION,), torch.nan), peer_at(topology, 0, LAYOUTS["one block"])
-    packed = torch.empty(CODES[16].count_bytes(DIMENSION), dtype=torch.uint8)
-    CODES[16].encode(values, packed)
+    packed = CODES[16].pack(values)
     (payload,) = bundle_packets([(Head(Act.OFFER, 16), packed)], bundles=False)
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
     with pytest.raises(ValueError, match="bytes are not 13 elements of 16 bits"):
@@ -342,7 +341,7 @@ def test_it_sees_those_of_a_last_fragment_with_fewer_scales() -> None:
     topology, x = graph("path-2"), torch.randn(900, generator=torch.Generator().manual_seed(0))
     method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=600).for_topology(topology)
     packed = torch.zeros(CODES[16].count_bytes(600), dtype=torch.uint8)
-    CODES[16].encode(x[600:], packed)
+    packed[: CODES[16].count_bytes(300)] = CODES[16].pack(x[600:])
     last, beyond = (next(bundle_packets([(Head(Act.OFFER, 16, fragment=k), packed)], bundles=False)) for k in (1, 2))
     peer = peer_at(topology, 0, LAYOUTS["one block"])
     torch.testing.assert_close(method.decode_payload(last, x, peer)[0], x[600:], rtol=0, atol=1e-3)

@@ -1,4 +1,4 @@
-"""The arithmetic of the tree all-reduce: the compiled loops against the reference, and that against its equations."""
+"""The arithmetic of the tree all-reduce: its definitions against their equations."""
 
 from collections.abc import Sequence
 
@@ -7,91 +7,52 @@ import pytest
 import torch
 from scipy.linalg import hadamard
 
-from decentral.compression.fusion.tree_codec import CompiledCodec
-from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
-from decentral.compression.trees.codec import NORM_PADDING, Codec, Operands, Piece, Slot, TorchCodec
-from decentral.compression.trees.norms import OUTLIER, Matrix, compute_scales, measure_norms
-from decentral.compression.trees.rotation import draw_signs, multiply_by_hadamard
-
-CPU = torch.device("cpu")
-MATRICES = [Matrix(1, 1), Matrix(70, 1), Matrix(33, 10), Matrix(7, 300), Matrix(64, 64), Matrix(5, 1111)]
-CHILDREN = 2
-STEP = 5
+from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
+from decentral.compression.trees.matrix import Matrix
+from decentral.primitives import hops
+from decentral.primitives.norms import OUTLIER, compute_scales, measure_norms
+from decentral.primitives.pieces import Operands, PieceTable
+from decentral.primitives.rotation import draw_signs, rotate, rotate_back
+from tests.primitives.tree_cases import CPU, MATRICES, STEP, build_bucket, draw_gradient
 
 
-def run_codec(kind: type[Codec], bits: int, gradient: torch.Tensor, last_nonfinite: int = -1) -> Operands:
-    """Let a root with two children average the gradients of MATRICES, each of which travels in two pieces."""
-    generator = torch.Generator().manual_seed(1)
-    counts = [-(-matrix.size // 64) for matrix in MATRICES]
-    blocks = sum(counts)
-    slots = []
-    pieces = []
-    start = norms = message = 0
-    for matrix, count in zip(MATRICES, counts, strict=True):
-        slots.append(Slot(start, *matrix, norms))
-        for first, stop in ((0, count // 2), (count // 2, count)):
-            place = message + first
-            pieces += [Piece(*slots[-1], first, stop - first, place, blocks + place, CHILDREN, blocks)] * (stop > first)
-        start += matrix.size
-        norms += matrix.norm_bytes
-        message += count
-    operands = Operands(
-        gradient.clone(),
-        torch.zeros(norms + NORM_PADDING, dtype=torch.uint8),
-        TREE_CODES[bits].pack(torch.randn((1 + CHILDREN) * blocks * 64, generator=generator)),
-        torch.randn(start * has_error_feedback(bits), generator=generator),
-        torch.tensor([last_nonfinite, -1], dtype=torch.int32),
-        STEP,
-    )
-    codec = kind(slots, pieces, bits, 3, CPU)
-    if is_rotated(bits):
-        codec.measure(operands)
-    codec.encode(operands, 0, 3)
-    codec.encode(operands, 3, len(pieces))
-    codec.decode(operands)
-    return operands
-
-
-def draw_gradient() -> torch.Tensor:
-    """Return gradients of very different sizes, among them zeros."""
-    generator = torch.Generator().manual_seed(0)
-    parts = []
-    for rows, columns in MATRICES:
-        part = torch.randn(rows, columns, generator=generator) * torch.rand(columns, generator=generator) ** 8
-        part[1::3] *= 1e-30
-        part[2::5] = 0
-        parts.append(part.view(-1))
-    return torch.cat(parts)
+def average(gradient: torch.Tensor, operands: Operands, table: PieceTable) -> torch.Tensor:
+    hops.encode_pieces_.definition(gradient, operands, table, 0, len(table.pieces))
+    hops.decode_pieces_.definition(gradient, operands, table)
+    return gradient
 
 
 @pytest.mark.parametrize("bits", TREE_CODES)
-def test_the_compiled_loops_have_the_bits_of_the_reference(bits: int) -> None:
-    for last_nonfinite in (-1, STEP - 1):
-        found, expected = (
-            run_codec(kind, bits, draw_gradient(), last_nonfinite) for kind in (CompiledCodec, TorchCodec)
-        )
-        torch.testing.assert_close(found, expected, rtol=0, atol=0)
-        assert found.gradient.isfinite().all()
-
-
-@pytest.mark.parametrize("bits", TREE_CODES)
-@pytest.mark.parametrize("kind", [CompiledCodec, TorchCodec])
-def test_a_nonfinite_element_stays_so_and_spares_other_parameters(kind: type[Codec], bits: int) -> None:
-    clean = run_codec(kind, bits, draw_gradient())
+def test_a_nonfinite_element_stays_so_and_spares_other_parameters_and_later_steps(bits: int) -> None:
+    matrices = MATRICES[:4]
+    clean = average(*build_bucket(matrices, bits, draw_gradient(matrices)))
+    assert clean.isfinite().all()
     for value in (torch.nan, -torch.inf):
-        gradient = draw_gradient()
-        gradient[100] = value  # in the third matrix
-        found = run_codec(kind, bits, gradient)
-        assert not found.gradient[100].isfinite()
-        assert torch.equal(found.gradient[401:], clean.gradient[401:])
-        assert found.nonfinite.tolist() == [-1, STEP if has_error_feedback(bits) else -1]
+        gradient = draw_gradient(matrices).index_fill_(0, torch.tensor(100), value)
+        _, operands, table = build_bucket(matrices, bits, gradient)
+        average(gradient, operands, table)
+        assert not gradient[100].isfinite()
+        assert torch.equal(gradient[matrices[0].size :], clean[matrices[0].size :])
+        assert operands.nonfinite.tolist() == [-1, STEP if has_error_feedback(bits) else -1]
+        gradient, later, _ = build_bucket(matrices, bits, draw_gradient(matrices, 1), STEP + 1)
+        average(gradient, later._replace(errors=operands.errors, nonfinite=operands.nonfinite), table)
+        assert gradient.isfinite().all()
+        assert operands.errors.isfinite().all()
+
+
+def test_the_parts_that_fit_the_cache_change_no_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = average(*build_bucket(MATRICES, 2, draw_gradient(MATRICES)))
+    monkeypatch.setattr(hops, "CACHED_BLOCKS", 7)
+    assert torch.equal(average(*build_bucket(MATRICES, 2, draw_gradient(MATRICES))), whole)
 
 
 def test_the_rotation_is_hadamards_matrix_after_fair_signs() -> None:
-    values = torch.randn(3 * 64, generator=torch.Generator().manual_seed(0))
-    expected = values.view(3, 64).double().numpy() @ hadamard(64)
-    np.testing.assert_allclose(multiply_by_hadamard(values).view(3, 64), expected, atol=1e-5)
+    values = torch.randn(640, generator=torch.Generator().manual_seed(0))
     signs = torch.stack([draw_signs(step, 640, 0, 10, CPU) for step in range(1, 400)])
+    rotated = rotate(values, signs[0])
+    expected = (values * signs[0]).view(-1, 64).double().numpy() @ hadamard(64)
+    np.testing.assert_allclose(rotated.view(-1, 64), expected, atol=1e-5)
+    torch.testing.assert_close(rotate_back(rotated, signs[0]) / 64, values)
     assert set(signs.unique().tolist()) == {-1, 1}
     assert signs.mean(0).abs().max() < 0.2  # four standard deviations
     assert (torch.corrcoef(signs.T) - torch.eye(640)).abs().max() < 0.27
@@ -116,7 +77,7 @@ def test_the_levels_keep_the_projection_and_lose_what_theory_says(bits: int, err
 def find_scales(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
     codes = torch.stack([measure_norms(gradient) for gradient in gradients]).amax(0)
     matrix = Matrix(*gradients[0].shape)
-    return compute_scales(codes, matrix, 0, matrix.size).view(*matrix)
+    return compute_scales(codes, *matrix, 0, matrix.size).view(*matrix)
 
 
 def test_no_element_is_far_above_its_scale_and_no_scale_above_its_row_or_column() -> None:

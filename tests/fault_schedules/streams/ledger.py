@@ -15,8 +15,8 @@ from torch import Tensor
 
 from decentral.algorithms.streaming.messages import Act, Head, Numbers
 from decentral.algorithms.streaming.streaming_node import Snapshot, StreamingNode
-from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
-from decentral.compression.stream_code_table import CODES
+from decentral.compression.fused_pass import FusedPass, begin_pass
+from decentral.compression.stream_codes import CODES
 from tests.fault_schedules.simulation.observer import require
 from tests.fault_schedules.streams.schedule import Schedule
 
@@ -85,8 +85,7 @@ class Ledger:
                 account.sent[to, head.number] = head, sent
             elif head.act == Act.COPY and (to, head.number) not in self._void:
                 assert outdated is not None
-                packed = torch.empty(CODES[16].count_bytes(len(outdated.snapshot)), dtype=torch.uint8)
-                CODES[16].encode(outdated.snapshot, packed)
+                packed = CODES[16].pack(outdated.snapshot)
                 account.sent[to, head.number] = head._replace(bits=16), packed
             elif head.act == Act.REPLY and (offer := account.read.pop((to, head.number), None)) and head.bits:
                 self.met[head.stream, head.fragment].add((node, to))
@@ -102,7 +101,9 @@ class Ledger:
         self.counts["copies"] += 1
         model = account.model[self.parts[offers[0][0].fragment]].sub_(outdated.snapshot)
         for head, packed in offers:
-            CODES[head.bits].add_(model, packed, 1 / len(offers))
+            fused = begin_pass(model)
+            fused.add_decoded_(model, head.bits, [packed], 1 / len(offers))
+            fused.run()
             if head.is_relative:
                 model.add_(outdated.references[head.stream], alpha=1 / len(offers))
 

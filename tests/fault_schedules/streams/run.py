@@ -14,7 +14,7 @@ from decentral.algorithms.streaming.messages import Act, read_packets
 from decentral.algorithms.streaming.rearrangement import leave_group
 from decentral.algorithms.streaming.state import Hold
 from decentral.algorithms.streaming.streaming_node import StreamingNode
-from decentral.compression.fusion.fused_pass import FusedPass
+from decentral.compression.fused_pass import FusedPass
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import require
 from tests.fault_schedules.simulation.process import Process

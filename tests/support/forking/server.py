@@ -31,7 +31,6 @@ PRELOADED = (
     "torch.distributed.run",
     "encodings.idna",  # by every name of a host
     "decentral.cli.main",
-    "decentral.compression.fusion.kernels",
     "decentral.experiment.launching.train",
     "decentral.integrations.loop.api",
     "decentral.integrations.loop.session",
@@ -115,6 +114,7 @@ def warm_up() -> None:
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.results.run_folder import collect_versions
     from decentral.interface import fused
+    from decentral.primitives.warm_up import load_sweep_loop, load_tree_loops
 
     for method in METHODS:
         class_of(method)
@@ -122,6 +122,8 @@ def warm_up() -> None:
         resolve_methods(validate_sections(algorithm={"name": method}))
     class_of("dsgd")(local=None).build_mixer()
     fused.warm_up(torch.float32)
+    load_sweep_loop(torch.float32)
+    load_tree_loops()
     collect_versions()
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.futures import Future
 
-from decentral.compression.trees.norms import Matrix
+from decentral.compression.trees.matrix import Matrix
 from decentral.integrations.loop.gradient_hooks import call_after_gradient
 from decentral.patches.backward_pass import call_after_backward
 from decentral.patches.lazy_dynamo import exclude_from_compilation

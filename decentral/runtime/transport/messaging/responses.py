@@ -19,7 +19,6 @@ from threading import TIMEOUT_MAX, Condition, Event, Lock
 from time import monotonic, sleep, thread_time
 from weakref import ref
 
-from decentral.compression.fusion.fused_pass import compile_in_background
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Respond, Responder
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging.channel import POLL_INTERVALS_S, Channel, Connection, Delivery, Receiver
@@ -83,7 +82,7 @@ class Responses:
         """
         responder = effect.responder
         self._ensure_open(responder)
-        with self._priority, self._changed, compile_in_background():
+        with self._priority, self._changed:
             began_s = thread_time()
             self.check()
             self._responder = responder
@@ -267,8 +266,7 @@ class Responses:
         began_s = monotonic()
         try:
             prepare_thread()
-            with compile_in_background():  # compiling here would hold the lock, for which a step waits
-                action()
+            action()
         except Exception as error:  # noqa: BLE001  `check` raises it
             self._error = error
         self._has_answered = True

@@ -2,15 +2,10 @@
 
 import os
 from dataclasses import dataclass
-from threading import enumerate as list_threads
 from types import SimpleNamespace
 
 import pytest
-import torch
 
-from decentral.compression.fusion import kernels
-from decentral.compression.fusion.fused_pass import begin_pass, compile_in_background
-from decentral.compression.stream_code_table import CODES
 from decentral.interface.processor import Processor
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.transport.messaging import processor_budget, thread_times
@@ -68,35 +63,6 @@ def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
     machine.responder_s = 60.0
     budget.charge_work(60.0, SHARE)
     assert budget.paused_until_s == pytest.approx(machine.wall_s + LONGEST_PAUSE_S)
-
-
-def test_a_responder_has_the_same_bits_while_its_kernel_is_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When a node came back, its neighbors' responders compiled rare kernels, and their steps waited for that."""
-
-    def run_pass() -> list[torch.Tensor]:
-        x, anchor = torch.randn(2, 1000, generator=torch.Generator().manual_seed(0))
-        first, second = torch.zeros(2, CODES[4].count_bytes(1000), dtype=torch.uint8)
-        fused = begin_pass(x)
-        way, other = fused.create_temporary(), fused.create_temporary()
-        fused.scale(way, x, 0.5)
-        fused.add_(other, anchor, -1.0)
-        fused.encode(4, first, way, anchor)
-        fused.encode(4, second, other)
-        fused.zero_(anchor)
-        fused.add_decoded_(anchor, 4, [first, second], 0.3)
-        fused.add_differences_(x, 4, first, [second], 0.7)
-        fused.measure_norm(way)
-        return [x, anchor, first, second, torch.tensor(fused.run()).half()]
-
-    monkeypatch.setattr(kernels, "_kernels", {})
-    monkeypatch.setattr(kernels, "_requested", set())
-    with compile_in_background():
-        with kernels._compiling:
-            meanwhile = run_pass()
-        for compiler in (each for each in list_threads() if each.name == "decentral compiler"):
-            compiler.join()
-        assert len(kernels._kernels) == 1
-        assert all(map(torch.equal, meanwhile, run_pass()))
 
 
 @pytest.mark.parametrize(

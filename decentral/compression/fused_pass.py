@@ -7,29 +7,21 @@
     fused.encode(4, message, difference)
     fused.run()
 
-Streams do their arithmetic this way, in any thread, since its speed is limited by memory. The operations are compiled
-to one kernel: by LLVM for main memory, and by Triton for float32 on a GPU. Otherwise, and for codes that have no
-compiled version, torch performs them one by one. All three ways give the same bits.
+Streams do their arithmetic this way, in any thread, since its speed is limited by memory. A pass is one call of the
+primitive `sweep`.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from threading import local
+from collections.abc import Sequence
 from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
-from decentral.compression.block_levels import BlockLevels
-from decentral.compression.fusion.outline import Operands, Operation, build_outline
-from decentral.compression.fusion.torch_pass import run_by_torch
-from decentral.compression.stream_code_table import CODES
-from decentral.interface.fused import is_fusible
-from decentral.primitives.dispatch import runs_on_kernels
+from decentral.compression.stream_codes import CODES
+from decentral.primitives.sweep import Operands, Operation, build_outline, sweep
 
 Vector: TypeAlias = Tensor | int
 """An operand of a pass: a tensor `(n,)`, or the number of a temporary, as `create_temporary` returns it."""
-_thread = local()
 
 
 class FusedPass:
@@ -49,7 +41,6 @@ class FusedPass:
         self._messages: list[Tensor] = []
         self._places: dict[int, int] = {}  # of the vectors, by address
         self._temporaries = 0
-        self._is_compilable = True  # until a message has a code that kernels cannot write or read
 
     def create_temporary(self) -> Vector:
         """Return a vector of zeros that only the operations of this pass can use."""
@@ -83,7 +74,7 @@ class FusedPass:
     ) -> None:
         """Compute `target += factor * (message - other)`, both decoded, for each other message in `subtracted`.
 
-        At 16 bits, differences that may be rounding alone count as 0; see `BlockLevels.add_difference_`.
+        At 16 bits, differences that may be rounding alone count as 0.
         """
         if subtracted:
             self._record("add_differences_", (self._place(target),), factor, bits, (message, *subtracted))
@@ -101,28 +92,15 @@ class FusedPass:
         if not self._operations or not like.numel() or like.is_meta:
             return 0.0
         outline = build_outline(tuple(self._operations), tuple(self._message_counts))
-        operands = Operands(self._factors, self._vectors, self._messages)
-        if self._is_compilable and is_fusible([like]):
-            import decentral.compression.fusion.cpu_pass as cpu_pass  # LLVM takes long to load
-
-            return cpu_pass.run_on_cpu(outline, operands, like, self._threads, getattr(_thread, "may_wait", True))
-        if self._is_compilable and runs_on_kernels(like):
-            import decentral.compression.kernels.passes as passes
-
-            if passes.is_supported(outline, operands, like):
-                passes.run_on_gpu(outline, operands, like)
-                return 0.0
-        return run_by_torch(outline, operands, like)
+        return sweep(like, outline, Operands(self._factors, self._vectors, self._messages), self._threads)
 
     def _record(
         self, name: str, places: tuple[int, ...], factor: float = 1.0, bits: int = 0, messages: Sequence[Tensor] = ()
     ) -> None:
-        self._operations.append((name, places, bits))
+        self._operations.append((name, places, CODES[bits] if messages else None))
         self._factors.append(factor)
         self._message_counts.append(len(messages))
-        if messages:
-            self._messages += messages
-            self._is_compilable &= type(CODES[bits]) is BlockLevels
+        self._messages += messages
 
     def _place(self, vector: Vector) -> int:
         """Return the place of a vector, and give it one at its first use."""
@@ -138,19 +116,6 @@ class FusedPass:
 def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
     """Return an empty pass for vectors with the length, dtype and device of `like`; it may use `threads` threads."""
     return FusedPass(like, threads)
-
-
-@contextmanager
-def compile_in_background() -> Iterator[None]:
-    """Within the context, this thread does not wait for a kernel: another one compiles it, and torch stands in.
-
-    Compiling takes up to 0.1 s. Some kernels are first needed in the middle of a run, as when a node returns.
-    """
-    _thread.may_wait = False
-    try:
-        yield
-    finally:
-        _thread.may_wait = True
 
 
 def decode_message(bits: int, message: Tensor, size: int) -> Tensor:

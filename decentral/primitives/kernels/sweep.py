@@ -1,4 +1,4 @@
-"""Runs a `FusedPass` over float32 vectors on a GPU as one kernel, which needs no temporary memory.
+"""Runs a sweep over float32 vectors on a GPU as one kernel, which needs no temporary memory.
 
 A program takes `NUMBERS` numbers of every vector through all operations, in registers. The operations are a constant
 of the kernel, so its loops and branches over them are gone once Triton has compiled it. The number of an operation's
@@ -16,55 +16,56 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.outline import Operands, Outline, build_outline
-from decentral.compression.fusion.torch_pass import run_by_torch
-from decentral.compression.kernels.level_codes import add_decoded, add_differences, write_blocks
-from decentral.compression.stream_code_table import CODES
 from decentral.primitives.kernels.launch import kernel, launch, request_kernel, tl
+from decentral.primitives.kernels.stream_messages import add_decoded, add_differences, write_blocks
 from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
+from decentral.primitives.quantizer import Code
+from decentral.primitives.sweep import Operands, Outline, build_outline
 
 NUMBERS = 1024
 """Numbers that one program processes; a multiple of the length of all blocks."""
 
 
 class _Plan(NamedTuple):
-    """A pass in which the messages that one operation adds or subtracts count as one operand, a run."""
+    """A sweep in which the messages that one operation adds or subtracts count as one operand, a run."""
 
     outline: Outline
     factors: tuple[float, ...]
     runs: list[list[Tensor]]  # in the place of `Operands.messages`
 
 
-def is_supported(outline: Outline, operands: Operands, like: Tensor) -> bool:
-    """Return whether `run_on_gpu` can run a pass whose codes are all `BlockLevels`."""
-    device = like.device
-    return (
-        all(name != "measure_norm" for name, _, _ in outline.operations)
-        and all(vector.dtype is torch.float32 and vector.shape == like.shape for vector in (like, *operands.vectors))
-        and all(tensor.device == device and tensor.is_contiguous() for tensor in operands.vectors + operands.messages)
-    )
-
-
-def run_on_gpu(outline: Outline, operands: Operands, like: Tensor, *, may_wait: bool = False) -> None:
-    """Begin a pass on the current stream of the GPU. Unless it `may_wait`, torch stands in while Triton compiles."""
+def sweep(like: Tensor, outline: Outline, operands: Operands, threads: int, *, may_wait: bool = False) -> float:  # noqa: ARG001
+    """Begin a sweep on the current stream. Unless it `may_wait`, the definition stands in while Triton compiles."""
+    if not _is_supported(outline, operands, like):
+        return NotImplemented  # type: ignore[no-any-return]
     size = like.numel()
-    for message, bits in zip(operands.messages, outline.message_bits, strict=True):
+    for message, code in zip(operands.messages, outline.message_codes, strict=True):
         assert message.dtype is torch.uint8
-        assert message.nbytes >= CODES[bits].count_bytes(size)
+        assert message.nbytes >= code.count_bytes(size)
     plan = _plan_runs(outline, operands)
     vectors = tuple(operands.vectors)
     numbers = (tuple(map(len, plan.runs)), plan.factors, size)
     constants = _build_constants(plan.outline, len(vectors))
     firsts = tuple(run[0] for run in plan.runs)
-    if not (may_wait or request_kernel(_run_pass, like.device, vectors, firsts, *numbers, **constants)):
-        run_by_torch(outline, operands, like)
-        return
+    if not (may_wait or request_kernel(_sweep, like.device, vectors, firsts, *numbers, **constants)):
+        return NotImplemented  # type: ignore[no-any-return]
     buffers = _gather_runs(plan, size)
-    launch(_run_pass, -(-size // NUMBERS), like.device, vectors, buffers, *numbers, **constants)
+    launch(_sweep, -(-size // NUMBERS), like.device, vectors, buffers, *numbers, **constants)
     for index in plan.outline.written_messages:
         if buffers[index].data_ptr() != firsts[index].data_ptr():
             firsts[index][: len(buffers[index])] = buffers[index]
     torch.autograd.graph.increment_version(outline.list_written(operands))  # torch has not seen the writes
+    return 0.0
+
+
+def _is_supported(outline: Outline, operands: Operands, like: Tensor) -> bool:
+    device = like.device
+    return (
+        outline.is_quantized
+        and all(name != "measure_norm" for name, _, _ in outline.operations)
+        and all(vector.dtype is torch.float32 and vector.shape == like.shape for vector in (like, *operands.vectors))
+        and all(tensor.device == device and tensor.is_contiguous() for tensor in operands.vectors + operands.messages)
+    )
 
 
 def _plan_runs(outline: Outline, operands: Operands) -> _Plan:
@@ -91,7 +92,7 @@ def _list_operands(name: str, messages: list[Tensor], written: set[int]) -> list
 
 
 def _split_runs(messages: list[Tensor], written: set[int]) -> Iterator[list[Tensor]]:
-    """Yield consecutive messages together. One that the pass writes stays alone, since its copy would be outdated."""
+    """Yield consecutive messages together. One that the sweep writes stays alone, since its copy would be outdated."""
     for is_written, run in groupby(messages, lambda message: message.data_ptr() in written):
         if is_written:
             yield from ([message] for message in run)
@@ -103,12 +104,12 @@ def _gather_runs(plan: _Plan, size: int) -> tuple[Tensor, ...]:
     """Return a buffer for each run, in which its messages follow each other at even addresses. Equal runs share one."""
     buffers: dict[tuple[int, ...], Tensor] = {}
     gathered = []
-    for run, bits in zip(plan.runs, plan.outline.message_bits, strict=True):
-        key = (bits, *(message.data_ptr() for message in run))
+    for run, code in zip(plan.runs, plan.outline.message_codes, strict=True):
+        key = (id(code), *(message.data_ptr() for message in run))
         if len(run) == 1 and run[0].data_ptr() % 2 == 0:
             buffers[key] = run[0]
         elif key not in buffers:
-            buffers[key] = _join_messages(run, CODES[bits].count_bytes(size))
+            buffers[key] = _join_messages(run, code.count_bytes(size))
         gathered.append(buffers[key])
     return tuple(gathered)
 
@@ -122,22 +123,26 @@ def _join_messages(messages: list[Tensor], nbytes: int) -> Tensor:
 
 @lru_cache(maxsize=1 << 10)
 def _build_constants(outline: Outline, vectors: int) -> dict[str, object]:
-    """Return the constants of `_run_pass`. Its values are the vectors, one that stays zero, and the temporaries."""
+    """Return the constants of `_sweep`. Its values are the vectors, one that stays zero, and the temporaries."""
     operations = outline.operations
     count = vectors + 1 - min(place for _, places, _ in operations for place in (0, *places))
     return {
         "NAMES": tuple(name for name, _, _ in operations),
         "TARGETS": tuple(places[0] % count for _, places, _ in operations),
         "SOURCES": tuple(places[1] % count if len(places) > 1 else vectors for _, places, _ in operations),
-        "BITS": tuple(bits for _, _, bits in operations),
+        "BITS": tuple(_count_bits(code) for _, _, code in operations),
         "STARTS": tuple(part.start for part in outline.messages),
         "WRITTEN": tuple(place in outline.written_vectors for place in range(count)),
         "N": NUMBERS,
     }
 
 
+def _count_bits(code: Code | None) -> int:
+    return 0 if code is None or code.short_quantizer is None else code.short_quantizer.bits
+
+
 @kernel
-def _run_pass(
+def _sweep(
     vectors: tl.tuple,
     runs: tl.tuple,
     counts: tl.tuple,  # the messages of each run

@@ -1,4 +1,4 @@
-"""Kernels for the norms of `trees/norms.py`: one for the rows of all parameters of a bucket, and one for the columns.
+"""Kernels for the norms of `norms.py`: one for the rows of all parameters of a bucket, and one for the columns.
 
 A program sums whole rows or whole columns, tile after tile. So no sum is shared between programs, and its order is the
 same in every run. A task's fields are those of a `Slot`, and then the width of its tiles.
@@ -7,38 +7,54 @@ same in every run. A task's fields are those of a `Slot`, and then the width of 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
-import decentral.compression.trees.norms as reference
-from decentral.compression.kernels.level_codes import BLOCK
-from decentral.compression.kernels.tree_blocks import BLOCKS, list_offsets, load_floats
+import decentral.primitives.norms as definition
 from decentral.primitives.kernels.device_functions import divide, magnitude_keys
 from decentral.primitives.kernels.launch import kernel, tl
+from decentral.primitives.kernels.short_blocks import BLOCK
 from decentral.primitives.kernels.task_table import TaskTable, find_task
+from decentral.primitives.kernels.tree_messages import BLOCKS, list_offsets, load_floats, view_floats
+from decentral.primitives.pieces import PieceTable
 
 TILE = tl.constexpr(1024)
 NARROW = tl.constexpr(16)
 WIDE = tl.constexpr(256)
 """A tile has 1, `NARROW` or `WIDE` columns, so that few threads idle at any shape."""
 FIELDS = tl.constexpr(5)
-OUTLIER = tl.constexpr(reference.OUTLIER)
-PEAK_SHARE = tl.constexpr(reference.PEAK_SHARE)
-LEAST_DIVISOR = tl.constexpr(reference.LEAST_SCALE)
-NORM_SHIFT = tl.constexpr(reference.NORM_SHIFT)
-LARGEST_NORM = tl.constexpr(reference.LARGEST_NORM)
-WEIGHT_SHIFT = tl.constexpr(reference.WEIGHT_SHIFT)
-LEAST_WEIGHT = tl.constexpr(reference.LEAST_WEIGHT)
-LARGEST_WEIGHT = tl.constexpr(reference.LARGEST_WEIGHT)
+OUTLIER = tl.constexpr(definition.OUTLIER)
+PEAK_SHARE = tl.constexpr(definition.PEAK_SHARE)
+LEAST_DIVISOR = tl.constexpr(definition.LEAST_DIVISOR)
+NORM_SHIFT = tl.constexpr(definition.NORM_SHIFT)
+LARGEST_NORM = tl.constexpr(definition.LARGEST_NORM)
+WEIGHT_SHIFT = tl.constexpr(definition.WEIGHT_SHIFT)
+LEAST_WEIGHT = tl.constexpr(definition.LEAST_WEIGHT)
+LARGEST_WEIGHT = tl.constexpr(definition.LARGEST_WEIGHT)
 INFINITY_KEY = tl.constexpr(0x7F800000)
 
 
-def plan_rows(slots: NDArray[np.int64], device: torch.device) -> TaskTable:
+def measure_norms_(gradient: Tensor, norms: Tensor, table: PieceTable) -> None:
+    rows, columns = upload_norm_tasks(table)
+    rows.launch(measure_rows, 0, len(table.slots), view_floats(gradient), norms)
+    columns.launch(measure_columns, 0, len(table.slots), view_floats(gradient), norms)
+
+
+def upload_norm_tasks(table: PieceTable) -> tuple[TaskTable, TaskTable]:
+    """Return the tasks of a bucket's rows and columns. The first call puts them on its device."""
+    if "rows" not in table.uploads:
+        table.uploads["columns"] = _plan_columns(table.slot_fields, table.device)
+        table.uploads["rows"] = _plan_rows(table.slot_fields, table.device)
+    return table.uploads["rows"], table.uploads["columns"]
+
+
+def _plan_rows(slots: NDArray[np.int64], device: torch.device) -> TaskTable:
     """Return the tasks of `measure_rows` for `slots: (parameters, 4)`."""
     _, rows, columns, _ = slots.T
     widths = np.select([columns >= WIDE.value, columns >= NARROW.value], [WIDE.value, NARROW.value], 1)
     return TaskTable(np.column_stack([slots, widths]), -(-rows // (TILE.value // widths)), device)
 
 
-def plan_columns(slots: NDArray[np.int64], device: torch.device) -> TaskTable:
+def _plan_columns(slots: NDArray[np.int64], device: torch.device) -> TaskTable:
     """Return the tasks of `measure_columns` for `slots: (parameters, 4)`. Narrow tiles make for many programs."""
     _, _, columns, _ = slots.T
     widths = np.where(columns >= NARROW.value, NARROW.value, 1)

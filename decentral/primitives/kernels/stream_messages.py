@@ -1,23 +1,14 @@
-"""Device functions that write and read a message of `BlockLevels`, with the bytes of `block_levels.py`.
+"""Device functions that write and read the messages of a sweep: the scales of all blocks, and then the codes.
 
 Each takes the N numbers from `first` on, of a message for `size` numbers of BITS bits. A message begins at an even
 address, and is read and written in words of 16 bits. Wider ones would not fit its codes, which follow the scales.
 """
 
-import decentral.compression.block_levels as block_levels
-from decentral.primitives.kernels.device_functions import divide, magnitude_keys
 from decentral.primitives.kernels.launch import kernel, tl
+from decentral.primitives.kernels.short_blocks import BLOCK, WIDE_BLOCK, round_blocks
 
-BLOCK = tl.constexpr(block_levels.BLOCK)
-WIDE_BLOCK = tl.constexpr(block_levels.WIDE_BLOCK)
-HALVINGS = tl.constexpr(block_levels.BLOCK.bit_length() - 1)
-TWO_BIT_UNIT = tl.constexpr(block_levels.TWO_BIT_UNIT)
-LEAST_SCALE = tl.constexpr(block_levels.LEAST_SCALE)
-MOST_SCALE = tl.constexpr(block_levels.MOST_SCALE)
-NAN = tl.constexpr(0x7FC00000)
 GROUP = tl.constexpr(4)
 """Consecutive numbers that a thread holds. It reads their words itself, so that threads need not exchange them."""
-ROUNDING_TERM = tl.constexpr(1.5 * 2**23)  # a sum with it has no bits for a fraction
 
 
 @kernel
@@ -30,19 +21,7 @@ def write_blocks(
     ROWS: tl.constexpr = N // LENGTH
     inside = first + tl.arange(0, N) < size
     blocks = tl.reshape(tl.where(inside, values, 0.0), [ROWS, LENGTH])
-    if BITS == 1:
-        counts = tl.minimum(size - first - tl.arange(0, ROWS) * LENGTH, LENGTH).to(tl.float32)
-        scales = _round_scales(divide(sum_halves(tl.abs(blocks), ROWS), counts) * 2.0)
-        levels = tl.where(blocks > 0, 0.5, -0.5)
-    elif BITS == 2:
-        estimates = _round_scales(_find_extremes(blocks) * TWO_BIT_UNIT)
-        levels = tl.minimum(tl.maximum(_round_levels(blocks, estimates), -1.0), 2.0)
-        squares = tl.maximum(tl.sum(levels * levels, 1), 1.0)  # exact in any order
-        scales = _round_scales(divide(sum_halves(levels * blocks, ROWS), squares))
-    else:
-        largest = tl.max(magnitude_keys(blocks), 1).to(tl.float32, bitcast=True)  # as integers, NaN is the largest
-        scales = _round_scales(largest * (1 / OFFSET))
-        levels = _round_levels(blocks, scales)
+    levels, scales = round_blocks(blocks, size - first, BITS, ROWS)
     codes = tl.where(inside, tl.reshape(levels + OFFSET, [N]).to(tl.int32), 0)
     scale_count = (size - 1) // LENGTH + 1
     words = message.to(tl.pointer_type(tl.int16))
@@ -93,7 +72,7 @@ def add_differences(
 ) -> tl.tensor:
     """Add `factor * (message - other)` to `total: (N,)` for each of the `count` others in `subtracted`; return the sum.
 
-    The arithmetic is that of `BlockLevels.add_difference_`.
+    The arithmetic is that of `add_differences_` in `sweep.py`.
     """
     values, scales = _read_blocks(message.to(tl.pointer_type(tl.int16)), first, size, BITS, N)
     words = subtracted.to(tl.pointer_type(tl.int16))
@@ -174,33 +153,3 @@ def _store_codes(
     tl.store(start + at, packed.to(tl.int16), mask=at < nbytes // 2)
     if nbytes % 2 == 1:  # the message ends within a word
         tl.store(start.to(tl.pointer_type(tl.uint8)) + 2 * at, packed.to(tl.uint8), mask=at == nbytes // 2)
-
-
-@kernel
-def sum_halves(blocks: tl.tensor, ROWS: tl.constexpr) -> tl.tensor:
-    """Return the sum of each row, in the order of main memory. A sum of two numbers has only one order."""
-    for halving in tl.static_range(1, HALVINGS + 1):
-        blocks = tl.sum(tl.reshape(blocks, [ROWS, 2, BLOCK >> halving]), 1)
-    return tl.reshape(blocks, [ROWS])
-
-
-@kernel
-def _find_extremes(blocks: tl.tensor) -> tl.tensor:
-    """Return each row's number of the largest magnitude. With the sign rotated to the end, bits order as magnitudes."""
-    keys = blocks.to(tl.uint32, bitcast=True)
-    largest = tl.max((keys << 1) | (keys >> 31), 1)
-    return ((largest >> 1) | (largest << 31)).to(tl.float32, bitcast=True)
-
-
-@kernel
-def _round_scales(scales: tl.tensor) -> tl.tensor:
-    """Round scales to bfloat16, away from zero."""
-    rounded = (scales.to(tl.int32, bitcast=True) + 0xFFFF) & -0x10000
-    rounded = tl.where(tl.abs(scales) < LEAST_SCALE, 0, rounded)
-    return tl.where(tl.abs(scales) < MOST_SCALE, rounded, NAN).to(tl.float32, bitcast=True)
-
-
-@kernel
-def _round_levels(blocks: tl.tensor, scales: tl.tensor) -> tl.tensor:
-    levels = (blocks * divide(1.0, scales)[:, None] + ROUNDING_TERM) - ROUNDING_TERM
-    return tl.where(tl.abs(scales)[:, None] > 0, levels, 0.0)

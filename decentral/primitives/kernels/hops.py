@@ -1,120 +1,103 @@
-"""The codec of the tree all-reduce on a GPU: two launches for the norms, and one for each hop and for the mean.
+"""Encodes and decodes the pieces of a bucket on a GPU, in one launch each. `hops.py` has the equations.
 
-Given the same norms, it has the bits of `trees/codec.py`, which has the equations. A program takes some blocks of one
-`Piece`, whose fields it reads from a table. So a kernel is compiled once for each dtype and number of bits.
+A program takes some blocks of one `Piece`, whose fields it reads from a table. So a kernel is compiled once for each
+dtype and number of bits.
 """
 
-from collections.abc import Sequence
-
-import numpy as np
 import torch
 from torch import Tensor
 
-import decentral.compression.trees.codec as reference
-from decentral.compression.kernels.level_codes import BLOCK
-from decentral.compression.kernels.tree_blocks import (
-    BLOCKS,
-    clamp_below,
-    draw_signs,
-    list_offsets,
-    load_floats,
-    locate_floats,
-    multiply_by_hadamard,
-    read_message,
-    store_floats,
-    write_levels,
-)
-from decentral.compression.kernels.tree_norms import (
+import decentral.primitives.hops as definition
+from decentral.primitives.kernels.device_functions import divide
+from decentral.primitives.kernels.launch import compile_only, kernel, tl
+from decentral.primitives.kernels.norms import (
     LEAST_DIVISOR,
     compute_scales,
     load_slot,
-    measure_columns,
-    measure_rows,
-    plan_columns,
-    plan_rows,
+    measure_norms_,
+    upload_norm_tasks,
 )
-from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
-from decentral.compression.trees.codec import Codec, Operands, Piece, Slot
-from decentral.primitives.kernels.device_functions import divide
-from decentral.primitives.kernels.launch import compile_only, kernel, tl
+from decentral.primitives.kernels.rotation import draw_signs, rotate, rotate_back
+from decentral.primitives.kernels.short_blocks import BLOCK, clamp_below
 from decentral.primitives.kernels.task_table import TaskTable, find_task
+from decentral.primitives.kernels.tree_messages import (
+    BLOCKS,
+    list_offsets,
+    load_floats,
+    locate_floats,
+    read_message,
+    store_floats,
+    view_floats,
+    write_levels,
+)
+from decentral.primitives.pieces import Operands, Piece, PieceTable, Slot
+from decentral.primitives.quantizer import Code
 
-FEEDBACK = tl.constexpr(reference.FEEDBACK)
-KEPT_RATIO = tl.constexpr(reference.KEPT_RATIO)
+FEEDBACK = tl.constexpr(definition.FEEDBACK)
+KEPT_RATIO = tl.constexpr(definition.KEPT_RATIO)
 FIELDS = tl.constexpr(len(Piece._fields))
 FIRST, COUNT, MESSAGE, INBOX, CHILDREN, STRIDE = (
     tl.constexpr(Piece._fields.index(name)) for name in ("first", "blocks", "message", "inbox", "children", "stride")
 )
 
 
-class TritonCodec(Codec):
-    """The codec in Triton's kernels, for gradients of any floating-point dtype. Streams may share it."""
-
-    def __init__(
-        self, slots: Sequence[Slot], pieces: Sequence[Piece], bits: int, nodes: int, device: torch.device
-    ) -> None:
-        super().__init__(slots, pieces, bits, nodes, device)
-        piece_fields = np.array(pieces, np.int64).reshape(-1, len(Piece._fields))
-        self._pieces = TaskTable(piece_fields, -(-piece_fields[:, COUNT.value] // BLOCKS.value), device)
-        if is_rotated(bits):
-            slot_fields = np.array(slots, np.int64).reshape(-1, len(Slot._fields))
-            self._rows = plan_rows(slot_fields, device)
-            self._columns = plan_columns(slot_fields, device)
-
-    def measure(self, operands: Operands) -> None:
-        gradient = _view_for_kernels(operands.gradient)
-        self._rows.launch(measure_rows, 0, len(self.slots), gradient, operands.norms)
-        self._columns.launch(measure_columns, 0, len(self.slots), gradient, operands.norms)
-
-    def encode(self, operands: Operands, first: int, stop: int) -> None:
-        if first == stop:
-            return
-        memory = self._view_memory(operands)
-        if is_rotated(self.bits):
-            arguments = (*memory, operands.norms, operands.errors, operands.nonfinite, operands.step, float(self.nodes))
-            self._pieces.launch(_encode_levels, first, stop, *arguments, **self._constants)
-        else:
-            self._pieces.launch(_encode_floats, first, stop, *memory, 1 / self.nodes, BITS=self.bits)
-
-    def decode(self, operands: Operands) -> None:
-        if not self.pieces:
-            return
-        memory = self._view_memory(operands)
-        if is_rotated(self.bits):
-            arguments = (*memory, operands.norms, operands.nonfinite, operands.step, 1 / (BLOCK.value * self.nodes))
-            self._pieces.launch(_decode_levels, 0, len(self.pieces), *arguments, **self._constants)
-        else:
-            self._pieces.launch(_decode_floats, 0, len(self.pieces), *memory, BITS=self.bits)
-
-    @property
-    def _constants(self) -> dict[str, int]:
-        return {"BITS": self.bits, "HAS_FEEDBACK": has_error_feedback(self.bits)}
-
-    def _view_memory(self, operands: Operands) -> tuple[Tensor, Tensor]:
-        """Return the gradient and the messages in the dtypes that the kernels take."""
-        assert operands.messages.data_ptr() % 16 == 0
-        messages = operands.messages.view(torch.float32 if self.bits == 32 else torch.int16)
-        return _view_for_kernels(operands.gradient), messages
+def upload_tasks(table: PieceTable) -> TaskTable:
+    """Return the tasks of a bucket's pieces. The first call puts them on its device, with those of its norms."""
+    if "pieces" not in table.uploads:
+        if table.is_rotated:
+            upload_norm_tasks(table)
+        programs = -(-table.piece_fields[:, COUNT.value] // BLOCKS.value)
+        table.uploads["pieces"] = TaskTable(table.piece_fields, programs, table.device)
+    tasks: TaskTable = table.uploads["pieces"]
+    return tasks
 
 
-def compile_codec(bits: int, dtype: torch.dtype, gpu: torch.device) -> None:
-    """Compile all kernels that `TritonCodec` launches for gradients of a dtype, whatever their buckets and trees."""
+def encode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable, first: int, stop: int) -> None:
+    if first == stop:
+        return
+    memory = _view_memory(gradient, operands, table)
+    if table.is_rotated:
+        arguments = (*memory, operands.norms, operands.errors, operands.nonfinite, operands.step, float(table.nodes))
+        upload_tasks(table).launch(_encode_levels, first, stop, *arguments, **_list_constants(operands, table))
+    else:
+        upload_tasks(table).launch(_encode_floats, first, stop, *memory, 1 / table.nodes, BITS=table.bits)
+
+
+def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> None:
+    if not table.pieces:
+        return
+    memory = _view_memory(gradient, operands, table)
+    if table.is_rotated:
+        arguments = (*memory, operands.norms, operands.nonfinite, operands.step, 1 / (BLOCK.value * table.nodes))
+        upload_tasks(table).launch(_decode_levels, 0, len(table.pieces), *arguments, **_list_constants(operands, table))
+    else:
+        upload_tasks(table).launch(_decode_floats, 0, len(table.pieces), *memory, BITS=table.bits)
+
+
+def compile_hops(code: Code, has_feedback: bool, dtype: torch.dtype, gpu: torch.device) -> None:
+    """Compile all kernels that average gradients of a dtype, whatever their buckets and trees."""
     meta = torch.device("meta")
     slot = Slot(start=0, rows=1, columns=1, norms=0)
     piece = Piece(*slot, first=0, blocks=1, message=0, inbox=0, children=0, stride=0)
-    codec = TritonCodec([slot], [piece], bits, 1, meta)
+    table = PieceTable([slot], [piece], code, 1, meta)
     dtypes = (dtype, torch.uint8, torch.uint8, torch.float32, torch.int32)
     gradient, norms, messages, errors, nonfinite = (torch.empty(4, dtype=kind, device=meta) for kind in dtypes)
-    operands = Operands(gradient, norms, messages, errors, nonfinite, step=1)
+    operands = Operands(norms, messages, errors if has_feedback else errors[:0], nonfinite, step=1)
     with compile_only(gpu):
-        if is_rotated(bits):
-            codec.measure(operands)
-        codec.encode(operands, 0, 1)
-        codec.decode(operands)
+        if table.is_rotated:
+            measure_norms_(gradient, norms, table)
+        encode_pieces_(gradient, operands, table, 0, 1)
+        decode_pieces_(gradient, operands, table)
 
 
-def _view_for_kernels(gradient: Tensor) -> Tensor:
-    return gradient.view(torch.int16) if gradient.dtype == torch.bfloat16 else gradient
+def _list_constants(operands: Operands, table: PieceTable) -> dict[str, int]:
+    return {"BITS": table.bits, "HAS_FEEDBACK": operands.has_feedback}
+
+
+def _view_memory(gradient: Tensor, operands: Operands, table: PieceTable) -> tuple[Tensor, Tensor]:
+    """Return the gradient and the messages in the dtypes that the kernels take."""
+    assert operands.messages.data_ptr() % 16 == 0
+    return view_floats(gradient), operands.messages.view(torch.float32 if table.bits == 32 else torch.int16)
 
 
 @kernel
@@ -140,13 +123,13 @@ def _encode_levels(
         was_finite = tl.load(nonfinite + ((step - 1) & 1)) != step - 1
         kept = tl.where(was_finite, tl.load(errors + at, mask=inside, other=0.0), 0.0)
         fed_back = clamp_below(kept * FEEDBACK, scales * -nodes)
-        fed_back = tl.where(fed_back > scales * nodes, scales * nodes, fed_back)
+        fed_back = tl.where(fed_back > scales * nodes, scales * nodes, fed_back) + 0.0
         values += fed_back
-    rotated = multiply_by_hadamard(divide(values, tl.maximum(scales, LEAST_DIVISOR)) * signs)
+    rotated = rotate(divide(values, tl.maximum(scales, LEAST_DIVISOR)), signs)
     total = _add_children(rotated, messages, piece, skipped, count, BITS)
     sent = write_levels(messages, tl.load(piece + MESSAGE) + skipped, count, total, BITS)
     if HAS_FEEDBACK:
-        lost = multiply_by_hadamard(total - sent) * signs
+        lost = rotate_back(total - sent, signs)
         tl.store(errors + at, fed_back * KEPT_RATIO + lost * (1 / BLOCK) * scales, mask=inside)
 
 
@@ -170,7 +153,7 @@ def _decode_levels(
     values = read_message(messages, tl.load(piece + MESSAGE) + skipped, count, BITS)
     if HAS_FEEDBACK:
         tl.store(nonfinite + (step & 1), step, mask=tl.max((values != values).to(tl.int32)) > 0)
-    store_floats(gradient + at, multiply_by_hadamard(values) * factor * (scales * signs), inside)
+    store_floats(gradient + at, rotate_back(values, signs) * factor * scales, inside)
 
 
 @kernel

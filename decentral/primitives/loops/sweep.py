@@ -1,0 +1,262 @@
+"""Runs a sweep in main memory: one loop takes each tile of all vectors through a table of operations.
+
+So each vector is read and written once, and all sequences of operations share one compilation. A simulation runs
+thousands of small sweeps in a step, so all that depends only on the outline is cached.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+from itertools import pairwise
+from math import sqrt
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from decentral.compiled import jit, subroutine
+from decentral.primitives.loops.bits import fill_bytes, split_bytes
+from decentral.primitives.loops.floats import from_bfloat16, to_bits
+from decentral.primitives.loops.loading import Loader
+from decentral.primitives.loops.short_blocks import (
+    decode_blocks,
+    fit_least_squares,
+    round_to_largest,
+    round_to_signs,
+    round_wide_block,
+)
+from decentral.primitives.loops.tiles import (
+    BLOCKS,
+    TILE,
+    allocate_lines,
+    create_tile,
+    tile_step,
+    view_address,
+)
+from decentral.primitives.quantizer import BLOCK, WIDE_BLOCK
+from decentral.primitives.sweep import Operands, Outline
+
+LEAST_THREAD_ELEMENTS = 1 << 18
+"""The fewest elements for which a further thread is started; fewer take less time than its start."""
+_NAMES = ("zero_", "scale", "add_", "measure_norm", "encode", "add_decoded_", "add_differences_")
+_ZERO, _SCALE, _ADD, _MEASURE, _ENCODE, _ADD_DECODED, _ADD_DIFFERENCES = range(len(_NAMES))
+_ENCODE_DIFFERENCE = len(_NAMES)
+uint = np.uintp
+_STEP = np.dtype(
+    [
+        *[(name, np.int64) for name in ("kind", "operation", "target", "source", "first", "stop", "bits")],
+        *[("highest", np.float64), ("lowest", np.float32)],
+    ],
+    align=True,
+)
+"""A row of the table. `first` and `stop` are among the addresses, and `source` repeats a target that has none."""
+
+
+def call_loop(dtype: str) -> None:
+    """Make numba load the loop for vectors of a NumPy type."""
+    _run_tiles(np.zeros(0, _STEP), np.zeros(0, dtype), np.zeros(0, np.int64), 0, 0, 0, 0)
+
+
+LOADERS = {torch.float32: Loader(call_loop, "float32"), torch.float64: Loader(call_loop, "float64")}
+
+
+def sweep(like: Tensor, outline: Outline, operands: Operands, threads: int) -> float:
+    size = like.numel()
+    dtype = like.dtype
+    if not (outline.is_quantized and dtype in LOADERS and like.is_contiguous() and LOADERS[dtype].is_ready(size)):
+        return NotImplemented  # type: ignore[no-any-return]
+    steps, temporaries = _tabulate(outline, len(operands.vectors))
+    factors = np.array(operands.factors, np.float32 if dtype is torch.float32 else np.float64)
+    arguments = (steps, factors, _list_addresses(outline, operands, size, dtype), temporaries, size)
+    parts = min(threads, size // LEAST_THREAD_ELEMENTS)
+    if parts > 1:
+        first, *others = pairwise([*(size * part // parts // TILE * TILE for part in range(parts)), size])
+        with ThreadPoolExecutor(len(others)) as pool:
+            # Each thread holds the tensors, which must outlive it also if the caller is interrupted.
+            helpers = [pool.submit(lambda part, _: _run_tiles(*arguments, *part), each, operands) for each in others]
+            squares = _run_tiles(*arguments, *first) + sum(helper.result() for helper in helpers)
+    else:
+        squares = _run_tiles(*arguments, 0, size)
+    torch.autograd.graph.increment_version(outline.list_written(operands))  # torch has not seen the writes
+    return float(np.float32(sqrt(squares)))
+
+
+@lru_cache(maxsize=1 << 10)
+def _tabulate(outline: Outline, vectors: int) -> tuple[NDArray[Any], int]:
+    """Return the table of steps, and the number of temporaries. One is zeroed only if it is read before it is set."""
+    steps: list[tuple[float, ...]] = []
+    temporaries: set[int] = set()
+    for index, ((name, places, code), part) in enumerate(zip(outline.operations, outline.messages, strict=True)):
+        kind = _NAMES.index("scale" if name == "copy_" else name)
+        for place in places[1:] if kind in (_ZERO, _SCALE) else places:
+            if place < 0 and place not in temporaries:
+                steps.append((_ZERO, index, place, place, 0, 0, 0, 0, 0))
+        temporaries.update(place for place in places if place < 0)
+        rules: tuple[float, ...] = (0, 0, 0)
+        if code is not None and (quantizer := code.short_quantizer) is not None:
+            rules = (quantizer.bits, quantizer.highest, quantizer.lowest)
+        if kind == _ENCODE and len(places) == 2:
+            kind = _ENCODE_DIFFERENCE
+        steps.append((kind, index, places[0], places[-1], vectors + part.start, vectors + part.stop, *rules))
+    return np.array(steps, _STEP), -min(temporaries, default=0)
+
+
+def _list_addresses(outline: Outline, operands: Operands, size: int, dtype: torch.dtype) -> NDArray[np.int64]:
+    """Return the address of each vector and message, and make sure that the loop stays within them."""
+    for vector in operands.vectors:
+        assert (vector.numel(), vector.dtype, vector.is_cpu, vector.is_contiguous()) == (size, dtype, True, True)
+    for message, code in zip(operands.messages, outline.message_codes, strict=True):
+        assert (message.is_cpu, message.is_contiguous()) == (True, True)
+        assert message.nbytes >= code.count_bytes(size)
+    return np.array([tensor.data_ptr() for tensor in operands.vectors + operands.messages], np.int64)
+
+
+def _run_tiles(steps: Any, factors: Any, addresses: Any, temporaries: int, size: int, first: int, stop: int) -> float:
+    """Take the elements from `first` to `stop` through all steps, and return the sum of the measured squares."""
+    kept = allocate_lines(temporaries * TILE, factors.dtype)
+    return _run_steps(steps, factors, addresses, create_tile(), kept, size, first, stop)  # type: ignore[no-any-return]
+
+
+@jit
+def _run_steps(
+    steps: Any, factors: Any, addresses: Any, tiles: Any, kept: Any, size: Any, first: Any, stop: Any
+) -> Any:
+    tile = tiles[0]
+    squares = 0.0
+    for start in range(first, stop, TILE):
+        count = min(TILE, stop - start)
+        for step in steps:
+            factor = factors[step.operation]
+            target = view_address(_locate(step.target, start, addresses, kept), count, factors)
+            source = view_address(_locate(step.source, start, addresses, kept), count, factors)
+            if step.kind == _ZERO:
+                for i in range(count):
+                    target[i] = 0
+            elif step.kind == _SCALE:
+                _scale(target, source, factor, step.target == step.source)
+            elif step.kind == _ADD:
+                _add_fused(target, source, factor)
+            elif step.kind == _MEASURE:
+                squares += _sum_squares(target)
+            elif step.kind == _ADD_DECODED:
+                for message in range(step.first, step.stop):
+                    _read(tile, tile.values, tile.scales, addresses[message], step, size, start, count)
+                    for i in range(count):
+                        target[i] += tile.values[i] * factor
+            elif step.kind == _ADD_DIFFERENCES:
+                _read(tile, tile.values, tile.scales, addresses[step.first], step, size, start, count)
+                for message in range(step.first + 1, step.stop):
+                    _read(tile, tile.others, tile.other_scales, addresses[message], step, size, start, count)
+                    _add_difference(target, tile, factor, step.bits)
+            else:
+                _load_difference(tile.values, target, source, step.kind == _ENCODE_DIFFERENCE)
+                _write(tile, addresses[step.first], step, size, start, count)
+    return squares
+
+
+@subroutine
+def _locate(place: Any, start: Any, addresses: Any, kept: Any) -> Any:
+    """Return the address of a vector's tile."""
+    if place < 0:
+        return np.int64(kept.ctypes.data) + (-place - 1) * TILE * kept.itemsize
+    return addresses[place] + start * kept.itemsize
+
+
+@tile_step
+def _scale(target: Any, source: Any, factor: Any, is_in_place: Any) -> None:
+    if is_in_place:  # the other loop is not vectorized if its arrays overlap
+        for i in range(target.size):
+            target[i] *= factor
+    else:
+        for i in range(target.size):
+            target[i] = source[i] * factor
+
+
+@subroutine(fastmath={"contract"}, forceinline=True)
+def _add_fused(target: Any, source: Any, factor: Any) -> None:
+    """Round the product and the sum together, as torch's `add_` does."""
+    for i in range(target.size):
+        target[i] += source[i] * factor
+
+
+@subroutine(fastmath={"reassoc"})
+def _sum_squares(values: Any) -> Any:
+    total = 0.0
+    for i in range(values.size):
+        total += np.float64(values[i]) * np.float64(values[i])
+    return total
+
+
+@tile_step
+def _load_difference(out: Any, values: Any, reference: Any, has_reference: Any) -> None:
+    """Write `values - reference`, or the values, and zeros into the rest of the tile."""
+    if has_reference:
+        for i in range(values.size):
+            out[i] = values[i] - reference[i]
+    else:
+        for i in range(values.size):
+            out[i] = values[i]
+    for i in range(values.size, TILE):
+        out[uint(i)] = 0
+
+
+@tile_step
+def _add_difference(target: Any, tile: Any, factor: Any, bits: Any) -> None:
+    """Add a multiple of the tile's `values` minus its `others`."""
+    if bits < 16:
+        for i in range(target.size):
+            target[i] = (target[i] + tile.values[i] * factor) - tile.others[i] * factor
+        return
+    rounding = (tile.scales[0] + tile.other_scales[0]) * np.float32(2)
+    for i in range(target.size):
+        difference = tile.values[i] - tile.others[i]
+        target[i] += (np.float32(0) if abs(difference) <= rounding else difference) * factor
+
+
+@tile_step
+def _view_message(tile: Any, address: Any, bits: Any, size: Any, start: Any, count: Any) -> Any:
+    """Return a tile's scales as uint16, and the bytes of its codes, within a message for `size` elements."""
+    if bits == 16:
+        earlier, own, blocks = start // WIDE_BLOCK, 1, (size + WIDE_BLOCK - 1) // WIDE_BLOCK
+    else:
+        earlier, own, blocks = start // BLOCK, (count + BLOCK - 1) // BLOCK, (size + BLOCK - 1) // BLOCK
+    codes = view_address(address + 2 * blocks + start * bits // 8, (count * bits + 7) // 8, tile.codes)
+    return view_address(address + 2 * earlier, own, tile.wide_codes), codes
+
+
+@tile_step
+def _write(tile: Any, address: Any, step: Any, size: Any, start: Any, count: Any) -> None:
+    """Encode the tile's values into a message for `size` elements."""
+    scales, packed = _view_message(tile, address, step.bits, size, start, count)
+    if step.bits == 16:
+        round_wide_block(tile, view_address(packed.ctypes.data, count, tile.wide_codes), step.highest)
+    elif step.bits > 2:
+        round_to_largest(tile, step.highest)
+    elif step.bits == 1:
+        round_to_signs(tile, count)
+    else:
+        fit_least_squares(tile)
+    for block in range(BLOCKS):
+        if block < scales.size:
+            scales[block] = to_bits(tile.scales[block]) >> 16
+    if step.bits < 16:
+        for i in range(count, TILE):
+            tile.codes[uint(i)] = 0
+        fill_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
+
+
+@tile_step
+def _read(tile: Any, values: Any, scales: Any, address: Any, step: Any, size: Any, start: Any, count: Any) -> None:
+    """Write the values of a message's tile, and its scales."""
+    short_scales, packed = _view_message(tile, address, step.bits, size, start, count)
+    for block in range(BLOCKS):
+        if block < short_scales.size:
+            scales[block] = from_bfloat16(short_scales[block])
+    if step.bits == 16:
+        codes, scale, lowest = view_address(packed.ctypes.data, count, tile.wide_codes), scales[0], step.lowest
+        for i in range(count):
+            values[i] = (np.float32(codes[i]) + lowest) * scale
+    else:
+        split_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
+        decode_blocks(values, tile.codes, scales, step.lowest)
