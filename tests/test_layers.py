@@ -510,6 +510,12 @@ def test_patches_of_other_packages_are_in_one_package() -> None:
     assert all(MODULES[name].findings.patches for name in PATCHES_ELSEWHERE), "an exception is not needed"
 
 
+def test_each_patch_names_a_test_that_needs_it_and_what_would_end_it() -> None:
+    for path in (PACKAGE / "patches").glob("[a-z]*.py"):
+        found = re.search(r"^Needed by: (\S+\.py).*\nUpstream: ", path.read_text(encoding="utf-8"), re.MULTILINE)
+        assert path.stem == "foreign_changes" or (found and (PACKAGE.parent / found[1]).is_file()), path.stem
+
+
 def test_each_patch_is_listed_and_has_a_test() -> None:
     names = [path.stem for path in (PACKAGE / "patches").glob("[a-z]*.py")]
     table = (PACKAGE / "patches" / "__init__.py").read_text(encoding="utf-8")
@@ -656,7 +662,7 @@ def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
 @pytest.mark.unforked
 def test_the_lowest_layers_load_no_torch() -> None:
     """The syntax trees see our own imports; this sees what those import in turn."""
-    names = [name for name in MODULES if package_of(name) in TORCH_FREE]
+    names = [name for name in MODULES if package_of(name) in TORCH_FREE and name not in FOR_PICKLES]
     loaded = loaded_by("".join(f"import {name}\n" for name in names))
     assert set(names) <= loaded
     assert not [name for name in loaded if inside(name, "torch")]

@@ -1,8 +1,9 @@
 """All code that changes other packages, or relies on what they keep private, since no public interface does the job.
 
 After an update of torch, accelerate or transformers, run `tests/patches/` first. It has a file for each module, which
-fails when the foreign code has changed. A module's docstring names the public interface that is missing; once that
-exists, delete the module. Patches hold no logic of training: they import only `decentral.errors`, and take callbacks.
+fails when the foreign code has changed. A module's docstring names a test that fails without the patch, and the
+report upstream or the public interface that would end it. Once the oldest supported version has that, delete the patch.
+Patches hold no logic of training: they import only `decentral.errors`, and take callbacks.
 
     module                 gives                                       by
     accelerate_state       a job that looks different to accelerate    writing accelerate's shared state

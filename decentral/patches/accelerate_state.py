@@ -2,6 +2,10 @@
 
 The collectives of accelerate and transformers depend on accelerate's state, such as the number of processes. That
 state is set once for the whole process, and has no public setter. Nor does an accelerator list its models and loaders.
+
+Needed by: tests/integrations/trainers/test_trainers.py
+Upstream: No report is known. It needs an accelerator that takes its process group as an argument, and lists what it has
+prepared.
 """
 
 from collections.abc import Iterator

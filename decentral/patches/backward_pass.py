@@ -1,8 +1,12 @@
 """Tells a hook how it stands to a backward pass: whether it runs in one, and whether one will repeat its forward pass.
 
 A wrapped model begins a round in its first forward pass with gradients. But activation checkpointing runs a forward
-pass without gradients first, and repeats it within the backward pass. torch has no public function that tells either
-of these from an evaluation or an ordinary pass, and none that calls back at the end of a backward pass.
+pass without gradients first, and repeats it within the backward pass. torch has no public function that tells the
+first of these from an evaluation, and none that calls back at the end of a backward pass.
+
+Needed by: tests/integrations/loop/model/test_checkpointing.py
+Upstream: https://github.com/pytorch/pytorch/pull/193958 makes `queue_callback` public; torch 2.13 does not have it. For
+a function that tells whether a forward pass will be repeated, no report is known.
 """
 
 import sys
@@ -10,13 +14,12 @@ from collections.abc import Callable
 from types import FrameType
 
 import torch
+from torch.utils.module_tracker import ModuleTracker
 
 from decentral.patches.foreign_changes import require_attribute
 
-_PURPOSE = "follow backward passes"
-_get_graph_task: Callable[[], int] = require_attribute(torch._C, "_current_graph_task_id", _PURPOSE)
-_NO_GRAPH_TASK = -1
-_ENGINE = require_attribute(torch.autograd.Variable, "_execution_engine", _PURPOSE)
+_ENGINE = require_attribute(torch.autograd.Variable, "_execution_engine", "follow backward passes")
+_TRACKER = ModuleTracker()  # never entered, so it sets no hook
 
 
 def will_be_recomputed() -> bool:
@@ -38,7 +41,7 @@ def will_be_recomputed() -> bool:
 
 def is_in_backward() -> bool:
     """Return whether the calling thread runs a backward pass."""
-    return _get_graph_task() != _NO_GRAPH_TASK
+    return bool(_TRACKER.is_bw)
 
 
 def call_after_backward(callback: Callable[[], None]) -> None:

@@ -4,6 +4,10 @@
 their options decide whether a state can hold further keys. torch tells an optimizer and its hooks neither, so this
 module reads both from the frames of the running functions. Nor does `load` tell an object, when it asks for its state,
 which keys the checkpoint has.
+
+Needed by: tests/integrations/loop/state/test_distributed_checkpoint.py
+Upstream: https://github.com/pytorch/pytorch/issues/164929, on the step that `get_state_dict` takes. For passing the
+options and the stored keys to `state_dict`, no report is known.
 """
 
 import sys

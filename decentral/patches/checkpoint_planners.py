@@ -3,6 +3,10 @@
 The planners assume that all ranks have the same value under one name, which is false for the models of different
 nodes. torch's public way is a subclass that is passed to each `save` and `load`. But a script that was written for DDP
 names no planner, and neither a tensor nor a process can choose another default.
+
+Needed by: tests/integrations/loop/state/test_distributed_checkpoint.py
+Upstream: https://github.com/pytorch/pytorch/issues/146566, which asks for tensors that differ between ranks under one
+key.
 """
 
 from collections.abc import Callable

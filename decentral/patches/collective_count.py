@@ -1,6 +1,10 @@
 """Counts the collectives that this rank has begun in torch's default process group, and names one under way.
 
 torch has no hook before a collective, and keeps the count by which it matches them between ranks private.
+
+Needed by: tests/integrations/loop/test_ddp_habits.py
+Upstream: https://github.com/pytorch/pytorch/pull/186300, which adds hooks before and after a collective; torch 2.13
+does not offer them in Python.
 """
 
 import sys

@@ -6,6 +6,10 @@ listed in a private attribute of the module, which scripts set themselves.
 
 A communication hook gets only a bucket. It is told neither its DDP, nor the divisor that `Join` asks for, nor whether
 the script's own hooks have changed the gradients.
+
+Needed by: tests/integrations/test_tree_hook.py
+Upstream: https://github.com/pytorch/pytorch/issues/43690, for a public list of ignored tensors. For the rest no report
+is known. It needs a bucket that names its DDP and its divisor, and a public way to rebuild buckets.
 """
 
 import sys

@@ -3,6 +3,10 @@
 torch has no hook before a collective, and no way to choose what `init_process_group` or `new_group` do. A backend of
 our own would see only the groups that name it. So the methods of the class `ProcessGroup` are replaced, and those two
 functions in every module that has imported them. `runtime/launch/groups/` decides what runs in their place.
+
+Needed by: tests/runtime/survival/test_guarded_collectives.py
+Upstream: https://github.com/pytorch/pytorch/pull/186300, for hooks around collectives; torch 2.13 does not offer them
+in Python. For a hook in `init_process_group` and `new_group`, no report is known.
 """
 
 import inspect

@@ -3,6 +3,9 @@
 gloo raises a plain RuntimeError for a timeout, a closed connection and a wrong argument alike, and the errors of
 torch's store carry no `errno`. If a text changes, the error is not lost: callers show or raise an error that they do
 not recognize as it is.
+
+Needed by: tests/runtime/launch/test_world.py
+Upstream: No report is known. It needs a class of errors for each of these causes, or an `errno`.
 """
 
 from enum import Enum, auto

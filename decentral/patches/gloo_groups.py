@@ -3,6 +3,10 @@
 The public constructor of `ProcessGroupGloo` takes its device from an environment variable, which names an interface
 and no address; the options that take a device are private. A group's `abort` and `shutdown` leave gloo's connections
 open, but a timeout closes them, so one is provoked. And nothing lists gloo's threads, except for their names.
+
+Needed by: tests/runtime/survival/test_guarded_collectives.py
+Upstream: https://github.com/pytorch/gloo/pull/388, which lets gloo abort. For public options with a device, and for a
+list of gloo's threads, no report is known.
 """
 
 from contextlib import suppress

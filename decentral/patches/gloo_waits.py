@@ -4,6 +4,10 @@ When a connection ends, gloo wakes only the waits for messages that have not beg
 way lasts until its timeout, and cannot be cut into slices, since a timeout closes the connection. So a thread waits for
 a sentinel, a message that is never sent, and aborts the other waits once the sentinel fails. `Work::abort` of torch's
 C++ API has no binding in Python, and is called by its symbol.
+
+Needed by: tests/patches/test_gloo_waits.py
+Upstream: No report is known. It needs a binding of `Work::abort`, which https://github.com/pytorch/pytorch/pull/29928
+added to C++ only, or waits that end with their connection.
 """
 
 import ctypes

@@ -6,6 +6,9 @@ slow down all operations of the thread. So the class of each gradient is changed
 
 torch.compile inspects the gradients of parameters whenever it compiles, which one rank may do alone, as for a batch of
 a new shape. That is no use either. Only torch's private `CompileContext` tells of it in all supported releases.
+
+Needed by: tests/integrations/loop/ddp/test_plain_loops.py
+Upstream: No report is known. It needs a hook of a tensor that runs before its values are read.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,4 +1,8 @@
-"""Finds the objects of a class, for which Python has nothing but the garbage collector's references."""
+"""Finds the objects of a class, for which Python has nothing but the garbage collector's references.
+
+Needed by: tests/integrations/loop/steps/test_step_loop.py
+Upstream: No report is known. It ends with its two users, `schedulers.py` and `ddp_internals.py`.
+"""
 
 import gc
 from typing import TypeVar

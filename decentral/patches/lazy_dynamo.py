@@ -6,6 +6,10 @@ be left out. If torch changes, optimizers take their ordinary way, and only the 
 
 `torch.compiler.disable` imports dynamo too, so our own functions are excluded by the private form that waits for their
 first call.
+
+Needed by: tests/test_layers.py
+Upstream: No report is known. It needs optimizers and a `torch.compiler.disable` that do not import dynamo before
+something is compiled.
 """
 
 import sys

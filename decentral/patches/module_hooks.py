@@ -2,6 +2,10 @@
 
 torch copies and pickles a module's hooks with the module, and has no way to register a hook that stays behind. Ours
 lead to the open connections of a job. So this module takes them out of the private dicts in which torch keeps hooks.
+
+Needed by: tests/integrations/loop/state/test_saving.py
+Upstream: https://github.com/pytorch/pytorch/issues/2847 asks for public access to a module's hooks. For hooks that
+copies leave out, which would end all of this, no report is known.
 """
 
 from collections import OrderedDict

@@ -1,6 +1,10 @@
 """Tells whether this process has connected a communicator of NCCL in one of torch's process groups.
 
 torch keeps private both the list of its groups, and whether a backend has connected.
+
+Needed by: tests/patches/test_nccl_use.py, on a GPU
+Upstream: https://github.com/pytorch/pytorch/pull/192895, by which the new backend of NCCL connects when its group is
+made. For a public list of groups, no report is known.
 """
 
 from typing import Any

@@ -2,6 +2,9 @@
 
 A scheduler has no hook, and an optimizer does not know its schedulers, which a script may create at any time. So the
 class's `step` is replaced once. It is unchanged for optimizers that are not registered here.
+
+Needed by: tests/integrations/loop/optimizers/test_plateau.py
+Upstream: No report is known. It needs a hook before a scheduler's step, which can be set through the optimizer.
 """
 
 from collections.abc import Callable

@@ -2,6 +2,10 @@
 
 When numba first compiles, it looks `print` up in the module that defines it, and fails for a local function. It has no
 option against that. So a function that it can find stands in meanwhile.
+
+Needed by: tests/patches/test_replaced_print.py
+Upstream: No report to numba is known; https://github.com/facebookresearch/d2go/pull/537 met the same failure. It needs
+a numba that registers the built-in `print`, whatever has replaced it.
 """
 
 import builtins

@@ -3,6 +3,10 @@
 A scheduler refers to its optimizer, but the optimizer has no reference back, and torch has no hook for a new scheduler.
 So schedulers are found through the garbage collector, which does not see objects from before a `gc.freeze()`. The parts
 of a `SequentialLR` or a `ChainedScheduler` are private too.
+
+Needed by: tests/integrations/loop/steps/test_step_loop.py
+Upstream: No report is known. It needs an optimizer that lists its schedulers, and combined schedulers that list their
+parts.
 """
 
 from collections.abc import Sequence

@@ -2,6 +2,11 @@
 
 No public class covers all batch norms or all convolutions, a user's own subclasses included. And torch 2.8 has no
 public functions for trees, which are nested containers of tensors. If torch moves a name, importing this module fails.
+
+Needed by: tests/patches/test_torch_names.py
+Upstream: https://github.com/pytorch/pytorch/issues/65761 and its pull request
+https://github.com/pytorch/pytorch/pull/175082, for trees. For public base classes of norms and convolutions, no report
+is known.
 """
 
 from torch.nn.modules.batchnorm import _BatchNorm as BatchNormBase

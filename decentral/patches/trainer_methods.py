@@ -3,6 +3,9 @@
 A script gives decentral a trainer that exists already, often of a subclass from another package, so decentral cannot
 extend the class. And a trainer's callbacks cannot enclose an evaluation, a save or a load. So the methods are replaced
 on that one object; several of them are private. Other objects of the class stay as they are.
+
+Needed by: tests/integrations/trainers/test_trainers.py
+Upstream: No report is known. It needs callbacks both before and after a trainer's evaluations, saves and loads.
 """
 
 from collections.abc import Callable

@@ -11,6 +11,7 @@ from torch.distributed import ProcessGroupGloo
 
 from decentral.patches import gloo_groups
 from decentral.patches.gloo_groups import abort_cpu_backend, abort_gloo_group, is_gloo_thread
+from decentral.runtime.transport.messaging.thread_times import read_training_times
 from tests.patches.gloo_pair import connect_pair
 
 
@@ -45,3 +46,6 @@ def test_the_threads_of_a_group_are_recognized() -> None:
         work.wait()
     names = [(thread / "comm").read_bytes() for thread in set(threads.iterdir()) - before]
     assert sum(map(is_gloo_thread, names)) >= 4, names  # at each end, one for the device and one for collectives
+    # Their waits for a core would count as time that the training has lost, and slow down its messages.
+    of_gloo = {int(thread.name) for thread in threads.iterdir() if b"gloo" in (thread / "comm").read_bytes()}
+    assert not of_gloo & read_training_times().waiting_s.keys()

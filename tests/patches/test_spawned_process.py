@@ -1,4 +1,4 @@
-"""multiprocessing still sets its flag while a worker imports the main script."""
+"""multiprocessing still sets its flag while a worker imports the main script, which `decentral.init` needs."""
 
 import subprocess
 import sys
@@ -28,3 +28,13 @@ def test_only_the_import_in_the_worker_counts(tmp_path: Path) -> None:
     script.write_text(SCRIPT)
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100)
     assert done.stdout.split() == ["False", "True", "False"], done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_a_worker_does_not_join_the_job_as_a_second_rank(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(f"import decentral\ndecentral.init()\n{SCRIPT}")
+    done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100)
+    assert "found decentral.init() in a worker process" in done.stderr

@@ -90,6 +90,19 @@ def check_plain_state_dicts() -> None:
         dcp.async_save(state, checkpoint_id=FOLDER / "never", async_checkpointer_type=AsyncCheckpointerType.PROCESS)
 
 
+def check_a_planner_that_caches_its_plans() -> None:
+    """The plan of a save with equal models writes them once, so it must not serve a later one with different models."""
+    model, optimizer = build(CASES["diloco"])
+    planner = dcp.DefaultSavePlanner(enable_plan_caching=True)
+    dcp.save(model.state_dict(), checkpoint_id=FOLDER / "equal", planner=planner)
+    train(model, optimizer, range(1))
+    dcp.save(model.state_dict(), checkpoint_id=FOLDER / "apart", planner=planner)
+    loaded = {name: torch.zeros_like(tensor) for name, tensor in model.state_dict().items()}
+    dcp.load(loaded, checkpoint_id=FOLDER / "apart")
+    torch.testing.assert_close(loaded, dict(model.state_dict()), rtol=0, atol=0)
+    decentral.unwrap(model, average=False)
+
+
 def check_other_checkpoints() -> None:
     """One of a plain loop is a start, in place and in the midst of training; so is one of another method."""
     model, optimizer = build(CASES["diloco"])
@@ -110,6 +123,7 @@ warnings.filterwarnings("error", ".*(no gradient|algorithm restarts)")
 for case, case_arguments in {**CASES, "ddp": {"algorithm": {"name": "ddp", "every": 3}}}.items():
     check_resuming(case, case_arguments, dcp.save)
 check_resuming("async", CASES["diloco"], lambda *given, **named: dcp.async_save(*given, **named).result())
+check_a_planner_that_caches_its_plans()
 check_plain_state_dicts()
 check_other_checkpoints()
 print("all equal", flush=True)  # noqa: T201

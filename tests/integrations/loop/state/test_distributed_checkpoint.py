@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_state_dict
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 
 from decentral.integrations.loop.session import Session
 from tests.integrations.loop.every_method import CASES, Loop
@@ -24,6 +24,18 @@ def test_the_step_that_creates_the_optimizers_state_is_no_round(session: Session
     assert state["state"]
     assert session.find_wrapped(model).replica.round == 0
     assert optimizer.state_dict()["param_groups"][0].keys() == {"params", *optimizer.defaults}
+
+
+@pytest.mark.parametrize("option", ["full_state_dict", "flatten_optimizer_state_dict"])
+def test_a_full_or_flat_state_has_only_the_keys_of_a_plain_optimizer(option: str, session: Session) -> None:
+    """A full state is one rank's for all, and a flat one fails to load into an optimizer that lacks a key."""
+    model = torch.nn.Linear(2, 1)
+    options = StateDictOptions(**{option: True})
+    _, plain = get_state_dict(model, torch.optim.AdamW(model.parameters()), options=options)
+    model, optimizer = session.wrap(model, torch.optim.AdamW(model.parameters()), algorithm="diloco")
+    _, state = get_state_dict(model, optimizer, options=options)
+    assert state.keys() == plain.keys()
+    assert state.get("param_groups") == plain.get("param_groups")
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
