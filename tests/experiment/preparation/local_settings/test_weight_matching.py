@@ -116,7 +116,7 @@ def test_exports_are_the_model_that_a_matched_evaluation_scores(tmp_path: Path) 
 
 
 def test_folders_of_the_first_release_are_matched() -> None:
-    released = Path(__file__).parents[2] / "released" / "3aac47a"
+    released = Path(__file__).parents[3] / "released" / "3aac47a"
     for checkpoint in (None, "round-20"):
         model, metadata = load_model(released / "run-dsgd", checkpoint, "average", weight_matching=True)
         assert metadata["moved_units"] == "0"
