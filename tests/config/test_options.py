@@ -66,7 +66,7 @@ def test_packages_have_no_other_names(package: ModuleType) -> None:
 def test_families_have_their_methods_and_what_these_extend() -> None:
     families = [getattr(algorithms, family) for family in algorithms.FAMILIES]
     assert sorted(name for family in families for name in family) == sorted(METHODS.keys() - {"ddp", "tree-allreduce"})
-    for family in ("Algorithm", "Asynchronous", "Hub", "TokenMethod"):
+    for family in ("Algorithm", "AsynchronousMethod", "HubMethod", "TokenMethod"):
         assert issubclass(getattr(algorithms, family), algorithms.Algorithm)
 
 
