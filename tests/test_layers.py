@@ -86,7 +86,7 @@ NOT_FOR_DSGD = (
     *(f"decentral.algorithms.{name}" for name in ("streaming", "tokens", "tracking")),
     *(f"decentral.runtime.{name}" for name in ("simulator", "emulation", "drivers.lockstep", "programs")),
     *(f"decentral.topology.files.{name}" for name in ("graph_files", "dot_files", "edge_lists", "text_matrices")),
-    *(f"decentral.config.{name}" for name in ("link_tables", "strict_yaml", "text_files", "text_layout")),
+    *(f"decentral.config.{name}" for name in ("link_tables", "strict_yaml", "text_layout")),
     *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
     *SURVIVAL,
     "decentral.runtime.launch.supervision",

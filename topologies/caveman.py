@@ -9,12 +9,15 @@ from math import isqrt
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 
 def build(nodes: int, *, caves: int | None = None) -> nx.Graph:
     """`caves` is the number of cliques, by default floor(sqrt(nodes)). Their sizes differ by at most one."""
     caves = isqrt(nodes) if caves is None else caves
     if not 1 <= caves <= nodes:
         raise ValueError(f"caves={caves} for nodes={nodes}; required: 1 to nodes")
+    check_size(nodes, nodes**2 // caves // 2)
     graph = nx.empty_graph(nodes)
     for first, end in pairwise(cave * nodes // caves for cave in range(caves + 1)):
         graph.add_edges_from(combinations(range(first, end), 2))

@@ -6,11 +6,9 @@ The graph has n (n - 1) / 2 edges.
 
 import networkx as nx
 
-MOST_EDGES = 5_000_000
+from decentral.topology.graph_validation import check_size
 
 
 def build(nodes: int) -> nx.Graph:
-    edges = nodes * (nodes - 1) // 2
-    if edges > MOST_EDGES:
-        raise ValueError(f"nodes={nodes} have {edges:,} edges, above {MOST_EDGES:,}; take fewer nodes or another graph")
+    check_size(nodes, nodes * (nodes - 1) // 2)
     return nx.complete_graph(nodes)

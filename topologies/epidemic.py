@@ -12,6 +12,8 @@ Reference: arXiv:2310.01972, which advises s = log2 n.
 import networkx as nx
 import numpy as np
 
+from decentral.topology.graph_validation import check_size
+
 WEIGHTS = "column-stochastic"
 
 
@@ -22,6 +24,7 @@ def build(nodes: int, *, recipients: int | None = None, balanced: bool = True, s
         raise ValueError(f"recipients={s} and nodes={nodes} are both odd, which no graph allows; change one of them")
     if seed < 0:
         raise ValueError(f"seed={seed}; required: 0 or more")
+    check_size(nodes, nodes * (nodes - 1) // 2)
     return nx.complete_graph(nodes, create_using=nx.Graph if balanced else nx.DiGraph)
 
 

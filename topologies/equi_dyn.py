@@ -10,6 +10,8 @@ may be paired, so each node needs a link to all others.
 import networkx as nx
 import numpy as np
 
+from decentral.topology.graph_validation import check_size
+
 WEIGHTS = "given"
 
 
@@ -19,6 +21,7 @@ def build(nodes: int, *, eta: float = 0.5, directed: bool = False, seed: int = 0
         raise ValueError(f"eta={eta}; required: more than 0, at most 1")
     if seed < 0:
         raise ValueError(f"seed={seed}; required: 0 or more")
+    check_size(nodes, nodes * (nodes - 1) // 2)
     return nx.complete_graph(nodes, create_using=nx.DiGraph if directed else nx.Graph)
 
 

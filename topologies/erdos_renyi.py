@@ -9,6 +9,8 @@ from random import Random
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 TRIES = 100
 
 
@@ -18,6 +20,7 @@ def build(nodes: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
         p = min(1.0, 2 * log(nodes) / nodes)
     if not 0 <= p <= 1:
         raise ValueError(f"p={p}; a probability lies in 0..1")
+    check_size(nodes, round(p * nodes * (nodes - 1) / 2))
     random = Random(seed)
     for _ in range(TRIES):
         graph = nx.fast_gnp_random_graph(nodes, p, seed=random)

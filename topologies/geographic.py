@@ -13,6 +13,8 @@ import networkx as nx
 import numpy as np
 from scipy.spatial import KDTree
 
+from decentral.topology.graph_validation import check_size
+
 EARTH_KM = 6371.0
 GROWTH = 1.05
 HEADERS = (["x", "y"], ["latitude", "longitude"])
@@ -50,8 +52,10 @@ def build(nodes: int, *, radius: float | None = None, seed: int = 0, places: Pat
 
 
 def _within(points: np.ndarray, reach: float, pos: dict[int, tuple[float, float]]) -> nx.Graph:
+    tree = KDTree(points)
+    check_size(len(points), (tree.count_neighbors(tree, reach) - len(points)) // 2)
     graph = nx.empty_graph(len(points))
-    graph.add_edges_from(KDTree(points).query_pairs(reach))
+    graph.add_edges_from(tree.query_pairs(reach))
     nx.set_node_attributes(graph, pos, "pos")
     return graph
 

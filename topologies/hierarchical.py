@@ -10,6 +10,8 @@ from typing import Literal
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 OUTER = {"ring": nx.cycle_graph, "complete": nx.complete_graph, "path": nx.path_graph}
 
 
@@ -32,6 +34,7 @@ def build(
         raise ValueError(f"links={links}; 1 or more are required")
     if inner < 1:
         raise ValueError(f"inner={inner}; 1 turn or more is required")
+    check_size(nodes, sum(size**2 for size in sizes) // 2)
     firsts = [sum(sizes[:group]) for group in range(len(sizes))]
     inside, between = nx.empty_graph(nodes), nx.empty_graph(nodes)
     for first, size in zip(firsts, sizes, strict=True):

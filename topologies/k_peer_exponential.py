@@ -9,6 +9,8 @@ from itertools import count, takewhile
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 WEIGHTS = "uniform"
 
 
@@ -20,5 +22,6 @@ def build(nodes: int, *, k: int = 1) -> list[nx.DiGraph]:
         return [nx.empty_graph(1)]
     if nodes <= k:
         raise ValueError(f"k={k} for nodes={nodes}; a node has at most nodes-1 neighbors: lower k")
+    check_size(nodes, k * nodes)
     steps = takewhile(lambda step: step * (k + 1) <= nodes, ((k + 1) ** turn for turn in count()))
     return [nx.DiGraph(((i + j * step) % nodes, i) for i in range(nodes) for j in range(1, k + 1)) for step in steps]

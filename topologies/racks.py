@@ -10,6 +10,8 @@ from typing import Literal
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 BETWEEN = {"ring": nx.cycle_graph, "path": nx.path_graph, "complete": nx.complete_graph}
 
 
@@ -32,6 +34,7 @@ def build(
     sizes = _sizes(nodes, racks)
     if not 1 <= uplinks <= min(sizes):
         raise ValueError(f"uplinks={uplinks} for racks of {min(sizes)} nodes and more; required: 1 to {min(sizes)}")
+    check_size(nodes, sum(size**2 for size in sizes) // 2)
     graph, starts = nx.empty_graph(nodes), [0, *accumulate(sizes)]
     for first, end in pairwise(starts):
         graph.add_edges_from(combinations(range(first, end), 2))

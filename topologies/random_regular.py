@@ -8,6 +8,8 @@ from random import Random
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 TRIES = 100
 
 
@@ -17,6 +19,7 @@ def build(nodes: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
         raise ValueError(f"degree={degree} for nodes={nodes}; every node has 0 to nodes-1 neighbors: lower degree")
     if degree * nodes % 2:
         raise ValueError(f"degree={degree} and nodes={nodes} are both odd, which no graph allows; change one of them")
+    check_size(nodes, degree * nodes // 2)
     random = Random(seed)
     for _ in range(TRIES):
         graph = nx.random_regular_graph(degree, nodes, seed=random)

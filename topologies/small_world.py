@@ -6,6 +6,8 @@ resampled until it is connected.
 
 import networkx as nx
 
+from decentral.topology.graph_validation import check_size
+
 TRIES = 100
 
 
@@ -15,6 +17,7 @@ def build(nodes: int, *, neighbors: int = 4, rewire: float = 0.1, seed: int = 0)
         raise ValueError(f"neighbors={neighbors} for nodes={nodes}; required: even, from 2 to nodes-1")
     if not 0 <= rewire <= 1:
         raise ValueError(f"rewire={rewire}; a probability lies in 0..1")
+    check_size(nodes, neighbors * nodes // 2)
     try:
         return nx.connected_watts_strogatz_graph(nodes, neighbors, rewire, tries=TRIES, seed=seed)
     except nx.NetworkXError as error:

@@ -60,7 +60,7 @@ def show(
     out = stdout()
     for line in _header_lines(distribution):
         out.print(line)
-    _print_table(distribution, gallery.read_names(experiment.topology.name, experiment.folder))
+    _print_table(distribution, gallery.read_names(experiment.topology, experiment.folder))
     for line in _footer_lines(distribution, heterogeneity, diversity):
         out.print(line)
     if picture is not None:

@@ -96,7 +96,7 @@ def load_topology(
         section = validate_sections(topology={**document.tree, "name": name}).topology
         with rewrite_options_in_warnings(lambda key, value: f"-s {key}={value}"):
             if nodes is None:
-                nodes = gallery.count_nodes(name, Path()) or default_nodes
+                nodes = gallery.count_nodes(section, Path()) or default_nodes
             return section, gallery.load(section, nodes, Path(), mixes=mixes)
     except ConfigError as error:
         # The keys of `-s` have no `topology` in front.

@@ -71,10 +71,10 @@ def explain(
     print_table((), [(each.method, "yes" if each.admitted else "no", each.reason) for each in verdicts])
 
 
-def check_nodes(nodes: int) -> None:
+def check_nodes(nodes: int, most: int = MAX_NODES) -> None:
     """Raise ConfigError if the number of nodes is out of range."""
-    if not 1 <= nodes <= MAX_NODES:
-        raise ConfigError(f"--nodes {nodes}; required: 1 to {MAX_NODES:,}")
+    if not 1 <= nodes <= most:
+        raise ConfigError(f"--nodes {nodes}; required: 1 to {most:,}")
 
 
 def parse_model_bytes(parameters_text: str | None, bytes_text: str | None) -> float | None:

@@ -16,6 +16,9 @@ from decentral.experiment.report.console import print_table, stdout
 if TYPE_CHECKING:
     from decentral.topology.analysis.ranking import Criterion, LinkProfile, RankedTopology
 
+MAX_NODES = 2000
+"""The ranking builds every graph of the gallery, also the complete ones."""
+
 
 def rank(
     nodes: Annotated[int, typer.Option("--nodes", metavar="N", help="Number of nodes.", show_default=False)],
@@ -53,7 +56,7 @@ def rank(
     from decentral.topology.analysis.ranking import Criterion, explain_ranking, rank_topologies
     from decentral.topology.drawing.ranking_figure import write_figure
 
-    check_nodes(nodes)
+    check_nodes(nodes, MAX_NODES)
     check_output(output, PICTURE_SUFFIXES, force)
     criterion = Criterion(gamma, lr, noise, _parse_link(parse_model_bytes(parameters, model_bytes), link, latency))
     _check(criterion)

@@ -10,7 +10,7 @@ from pathlib import Path
 from decentral.config.link_tables.cells import (
     Entry,
     Links,
-    choose_decimal_sign,
+    find_decimal_sign,
     parse_cell,
 )
 from decentral.config.link_tables.headings import are_round_trips, find_common_unit, has_unit, list_units
@@ -117,7 +117,7 @@ def _parse_links(
     links: Links, quantity: Quantity, factor: float | None, separator: str | None, given: str | None
 ) -> dict[tuple[int, int], float]:
     """Return the values of the cells that have one."""
-    decimal = choose_decimal_sign(list(links.cells.values()), separator, given)
+    decimal = find_decimal_sign(links.cells.values(), separator, given)
     values = {}
     for (sender, receiver), cell in links.cells.items():
         value = parse_cell(cell, quantity, factor, decimal, is_own=sender == receiver)

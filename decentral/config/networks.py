@@ -12,7 +12,7 @@ from pydantic_core import PydanticCustomError
 
 from decentral.config.matrix_source import Matrix, MatrixSource
 from decentral.config.section import Section
-from decentral.config.text_spellings import DECIMAL_SIGNS
+from decentral.config.text_spellings import DECIMAL_SIGNS, AmbiguousNumberError
 from decentral.config.topology import Topology
 from decentral.config.units import RATES, TIMES, Quantity, parse_quantity
 from decentral.errors import ConfigError, locate_at, suggest_name
@@ -295,7 +295,7 @@ class Network(LinkSettings):
 def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path, decimal: str | None) -> Matrix:
     """Read a matrix. One value is the bandwidth of each uplink, or the latency of each link."""
     from decentral.config.link_matrices import read_matrix
-    from decentral.config.link_tables.cells import AmbiguousNumberError, Entry, is_value, parse_cell
+    from decentral.config.link_tables.cells import Entry, is_value, parse_cell
 
     quantity = RATES if key == "rates" else TIMES
     if isinstance(source, str) and not is_value(source):

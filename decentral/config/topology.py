@@ -61,7 +61,8 @@ class Topology(OpenSection):
     name: Annotated[str, Field(min_length=1), BeforeValidator(_spell_path)]
     """A name from `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
     .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
-    only the first node of an edge sends to the second. The name `edges` defines a small graph inline:
+    only the first node of an edge sends to the second; and `decimal`, as in `data`.
+    The name `edges` defines a small graph inline:
     `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of such edge lists. The name `auto` plans the
     groups of `streaming` to fit the network, and has the options `graph`, `rates`, `latencies`, `preset` and `file`.
     You can also give the .yaml file of such a plan. A random graph is the same at every seed; with the option

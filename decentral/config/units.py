@@ -151,6 +151,8 @@ def parse_option(option: str, text: str, quantity: Quantity, least: float = 0.0,
 
 def is_unit(text: str) -> bool:
     """Return whether a text is the unit of a bandwidth or of a time, and nothing else."""
+    if not text[:1].isalpha():
+        return False
     return bool(RATES.find_factor(text) or TIMES.find_factor(text) or _UNCLEAR_BYTES.fullmatch(text))
 
 

@@ -4,6 +4,7 @@
 objectives, and then share `_train_and_evaluate`. The callers record the results; see `main_method.py`.
 """
 
+import resource
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
@@ -14,6 +15,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from torch import Tensor
 
@@ -25,6 +27,7 @@ from decentral.errors import (
     DecentralError,
     ExcludedNodeError,
     LostMeetingError,
+    MissingEnvironmentError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
@@ -96,10 +99,12 @@ def simulate(
 
     Raises:
         ConfigError: the method is DDP, which runs on real processes only.
+        MissingEnvironmentError: the nodes do not fit into the memory.
         DivergedError: a loss is not finite.
         PreemptedError: SIGTERM ended the run.
     """
     check_simulatable(prepared)
+    _check_memory(prepared)
     objectives = {node: prepared.training_task.build_objective(node) for node in range(prepared.nodes)}
     if prepared.is_ddp:  # the method clips the mean gradient, as a script under DDP does
         for objective in objectives.values():
@@ -114,6 +119,22 @@ def simulate(
             host = SimulatedNodes if pass_nodes == 1 else partial(StackedNodes, pass_nodes=pass_nodes)
             hosted = host(prepared.algorithm, driver, peers, objectives)
             return _train_and_evaluate(prepared, hosted, observe, policy)
+
+
+def _check_memory(prepared: PreparedRun) -> None:
+    """Raise MissingEnvironmentError before any node is built, if the nodes' parameters alone exceed the memory."""
+    if prepared.task.device_name != "cpu":
+        return
+    limits = (psutil.virtual_memory().total, resource.getrlimit(resource.RLIMIT_AS)[0])
+    allowed = min(limit for limit in limits if limit != resource.RLIM_INFINITY)
+    if prepared.nodes * prepared.meta_vector().nbytes <= allowed:
+        return
+    needed = sum(prepared.meta_vector(node).nbytes for node in range(prepared.nodes))
+    if needed > allowed:
+        raise MissingEnvironmentError(
+            f"the parameters of {prepared.nodes:,} simulated nodes take {needed / 1e9:,.1f} GB, and this process may "
+            f"have {allowed / 1e9:,.1f} GB; use fewer nodes or a smaller model, or `decentral train` on several hosts"
+        )
 
 
 def check_simulatable(prepared: PreparedRun) -> None:

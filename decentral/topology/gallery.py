@@ -5,8 +5,8 @@ section. It returns a networkx graph with any labels, or a list of graphs that a
 With `schedule(turn, nodes, *, ...)`,
 which has the same options, each turn has the edges that this function returns: a graph, or (i, j) or (i, j, weight);
 `build` then returns the graph of all edges that may occur. `WEIGHTS = "given"` declares that the edges carry their
-weights. The file is executed as the user's own code; data files are only parsed. Their one option is `directed`, for
-edge lists that do not specify it.
+weights. The file is executed as the user's own code; data files are only parsed. Their options are `directed` and
+`decimal`, for edge lists that leave these open.
 
 A graph of one size gives it as the default of `nodes`.
 An option that is annotated as a Path is relative to the experiment. If each node of a graph has an attribute
@@ -34,6 +34,7 @@ from decentral.config.matrix_source import MatrixSource
 from decentral.config.networks import Bandwidth, Decimal, Latency, Network, Preset
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.signatures import read_signature
+from decentral.config.text_spellings import DECIMAL_SIGNS
 from decentral.config.topology import LISTED_EDGES
 from decentral.config.user_code import allow_imports, call_user_function, describe_error, get_function, validate_options
 from decentral.errors import ConfigError, locate_at, suggest_name
@@ -41,8 +42,8 @@ from decentral.topology.auto.plan import SUFFIXES as PLAN_SUFFIXES
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.request import AUTO, Request
 from decentral.topology.builder import build_topology
-from decentral.topology.files.file_graph import FileGraph
-from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, find_format
+from decentral.topology.files.file_graph import FileGraph, Reading
+from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, explain_foreign_format, find_format
 from decentral.topology.link_keys import take_link_keys
 from decentral.topology.raw_topology import RawTopology, prepare_graphs
 from decentral.topology.topology import Topology
@@ -179,8 +180,9 @@ def find(name: str, folder: Path) -> Path:
             raise ConfigError(f"the gallery has no topology {name!r}{hint}")
         return known[name]
     if Path(name).suffix not in (".py", *PLAN_SUFFIXES) and find_format(Path(name)) is None:
+        advice = explain_foreign_format(_locate_file(name, folder) or Path(name))
         raise ConfigError(
-            f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {', '.join(SUFFIXES)}"
+            advice or f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {', '.join(SUFFIXES)}"
         )
     if (path := _locate_file(name, folder)) is None:
         folders = " or ".join(dict.fromkeys((str(folder.resolve()), str(Path.cwd()))))
@@ -188,28 +190,28 @@ def find(name: str, folder: Path) -> Path:
     return path
 
 
-def count_nodes(name: str, folder: Path) -> int | None:
+def count_nodes(section: config.Topology, folder: Path) -> int | None:
     """Return the number of nodes of a data file, or the default of `build(nodes=...)`; None if there is no default.
 
     Raises:
         ConfigError: there is no such graph, or the file cannot be read.
     """
-    if name == AUTO:
+    if section.name == AUTO:
         return None
-    path = find(name, folder)
+    path = find(section.name, folder)
     if path.suffix in PLAN_SUFFIXES:
         return Plan.read(path).nodes
     if path.suffix != ".py":
-        return len(_read_data_file(path, {}, ()).graph)
+        return len(_read_data_file(path, section, None).graph)
     default = next((parameter.default for parameter in _read_parameters(path).values()), None)
     return default if isinstance(default, int) else None
 
 
-def read_names(name: str, folder: Path) -> dict[int, str]:
+def read_names(section: config.Topology, folder: Path) -> dict[int, str]:
     """Return the names that a data file gives its nodes; empty for others, and if the file cannot be read."""
     try:
-        path = find(name, folder)
-        graph = nx.Graph() if path.suffix in (".py", *PLAN_SUFFIXES) else _read_data_file(path, {}, ()).graph
+        path = find(section.name, folder)
+        graph = nx.Graph() if path.suffix in (".py", *PLAN_SUFFIXES) else _read_data_file(path, section, None).graph
     except ConfigError:
         return {}
     return {node: str(given) for node, given in graph.nodes(data="name") if given}
@@ -271,7 +273,7 @@ def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> Ra
     remarks = _collect_other_file_warnings(section.name, path, folder)
     if path.suffix != ".py":
         section, link_keys = take_link_keys(section)
-        file_graph = _read_data_file(path, section.options, section.path)
+        file_graph = _read_data_file(path, section, nodes)
         if file_graph.direction_doubt and not section.predates_checks:
             raise ConfigError(f"{source}: {file_graph.direction_doubt}", section.path)
         raw = RawTopology([file_graph.graph], source, warnings=remarks, file=file_graph, link_keys=link_keys)
@@ -394,12 +396,19 @@ def _execute_file(path: Path, at: KeyPath) -> ModuleType:
     return module
 
 
-def _read_data_file(path: Path, options: Mapping[str, Any], at: KeyPath) -> FileGraph:
+def _read_data_file(path: Path, section: config.Topology, nodes: int | None) -> FileGraph:
     from decentral.topology.files.graph_files import read_file
 
+    options = take_link_keys(section)[0].options
     if find_format(path) in FORMATS_WITH_DIRECTED:
-        return read_file(path, **validate_options(read_file, options, at, positional=1))
-    for key in options:
-        reason = "specifies whether it is directed" if key == "directed" else "is a data file and takes no options"
-        raise ConfigError(f"unknown key; {path.name} {reason}", (*at, key))
-    return read_file(path)
+        options = validate_options(_declare_file_options, options, section.path)
+    else:
+        for key in options:
+            reason = "specifies whether it is directed" if key == "directed" else "is a data file and takes no options"
+            raise ConfigError(f"unknown key; {path.name} {reason}", (*section.path, key))
+    decimal = "." if section.predates_checks else DECIMAL_SIGNS.get(options.get("decimal"))
+    return read_file(path, Reading(nodes, options.get("directed"), decimal, section.predates_checks))
+
+
+def _declare_file_options(*, directed: bool | None = None, decimal: Decimal = None) -> None:
+    """Declare the options of a list or a table."""

@@ -14,7 +14,17 @@ import networkx as nx
 from decentral.errors import ConfigError
 from decentral.topology.edge_links import DOUBT, FAULT, LINK_ATTRIBUTES
 
-MAX_EDGES = 20_000_000
+MAX_NODES, MAX_EDGES = 1_000_000, 5_000_000
+"""NetworkX takes about 400 bytes for each."""
+
+
+def check_size(nodes: int, edges: int) -> None:
+    """Raise ValueError if a graph would be too large; call it before the graph is built."""
+    for count, most, noun in ((nodes, MAX_NODES, "nodes"), (edges, MAX_EDGES, "edges")):
+        if count > most:
+            raise ValueError(
+                f"the graph has {count:,} {noun}; at most {most:,} are allowed: take a smaller or sparser graph"
+            )
 
 
 def validate_graph(graph: object, nodes: int, source: str) -> nx.Graph:

@@ -8,11 +8,13 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from decentral.errors import ConfigError, find_memory_error
+from decentral import simulate
+from decentral.errors import ConfigError, MissingEnvironmentError, find_memory_error
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.cli.commands import start, wait_for
 from tests.support.forking.process_tree import list_alive, list_children, wait_until_gone
@@ -103,6 +105,12 @@ def test_too_little_memory_is_one_line(small: Path) -> None:
     assert done.returncode == 3, done.stderr
     assert "decentral: out of memory (" in done.stderr
     assert done.stderr.count("\n") == 1
+
+
+def test_nodes_that_cannot_fit_are_refused_before_they_are_built(small: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=1000))
+    with pytest.raises(MissingEnvironmentError, match=r"the parameters of \d+ simulated nodes take .* use fewer nodes"):
+        simulate(small, out=small.parent / "run")
 
 
 def test_an_error_within_user_code_is_looked_through() -> None:

@@ -45,6 +45,7 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
     [
         (("--gamma", "-0.1"), "gamma=-0.1; required: 0 or more and below 1"),
         (("--gamma", "1"), "gamma=1; required"),
+        (("--nodes", "100000"), "--nodes 100000; required: 1 to 2,000"),
         (("--gamma", "0.9", "--lr", "0.1"), "--gamma ranks by n_W alone"),
         (("--lr", "0"), "lr=0; required: a number above 0"),
         (("--lr", "nan"), "lr=nan; required"),

@@ -63,7 +63,7 @@ def test_the_matrix_of_suitesparse(tmp_path: Path) -> None:
         ("3 2\n2 1\n1 0\n", "line 1 may be the edge 3-2, or count 3 nodes and 2 edges"),
         ("0 1 2\n1 3 1\n2 1 4\n", "may be a matrix, or edges with weights"),
         ("hub node 1 {}\nhub node 2 {}\n", "if that is part of a name, save it with a `delimiter`"),
-        ("(0, 0) (0, 1) {} x\n(0, 1) (1, 1) {} y\n", "its tuples recur, so they are nodes"),
+        ("(0, 0) (0, 1) {} x\n(0, 1) (1, 1) {} y\n", "line 1 has '{} x' after the edge"),
     ],
 )
 def test_what_can_be_read_in_two_ways_is_refused(tmp_path: Path, text: str, message: str) -> None:

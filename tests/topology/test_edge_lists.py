@@ -161,7 +161,9 @@ def test_the_separator_is_the_one_that_leaves_names_whole(tmp_path: Path) -> Non
         assert list_named_edges(tmp_path / "a.txt") == set(map(frozenset, cycle.edges))
     star = written(tmp_path, "a.csv", "host 0,host 1\nhost 0,host 2\n")
     assert list_named_edges(star) == {frozenset({"host 0", f"host {i}"}) for i in (1, 2)}
-    with pytest.raises(ConfigError, match="line 1 may join 'c a' and 'x', or 'c' and 'a,x'; add a header, or save"):
+    with pytest.raises(
+        ConfigError, match="its first edge may join 'c a' and 'x', or 'c' and 'a,x'; add a header, or save"
+    ):
         read_file(written(tmp_path, "b.txt", "c a,x\nc a,y\nc b,x\n"))
 
 

@@ -203,7 +203,10 @@ def test_data_files_take_no_options(tmp_path):
         assert load("ring.txt", 8, tmp_path).edges == load("ring", 8).edges
     for name in ("ring.graphml", "ring.txt"):
         error = refused(name, 8, tmp_path, degree=3)
-        known = {"ring.graphml": "ring.graphml is a data file and takes no options", "ring.txt": "known: directed"}
+        known = {
+            "ring.graphml": "ring.graphml is a data file and takes no options",
+            "ring.txt": "known: decimal, directed",
+        }
         assert str(error) == f"unknown key; {known[name]}"
         assert error.at == ("topology", "degree")
         assert f"{name} holds 8 nodes for nodes=9" in str(refused(name, 9, tmp_path))

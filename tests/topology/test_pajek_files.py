@@ -54,7 +54,7 @@ def test_weights_attributes_and_labels(tmp_path: Path) -> None:
     ("lines", "message"),
     [
         ("*Edges/1 2", r"does not begin with \*Vertices"),
-        ("*Vertices 999999999", "line 1 has no number of vertices"),
+        ("*Vertices many", "line 1 has no number of vertices"),
         ("*Vertices 2/*Edges/1 3", "line 3 names '3', which is not one of the 2 vertices"),
         ("*Vertices 3/1 x/2 x/*Edges/x 3", "line 5 names 'x'"),
         ("*Vertices 3/7 x/*Edges", "it has the vertex 7"),

@@ -15,6 +15,7 @@ import scipy.sparse
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.topology import gallery
+from decentral.topology.files.file_graph import Reading
 from decentral.topology.files.graph_files import read_file
 from decentral.topology.topology import Topology
 from tests.support.combinations import for_each_row
@@ -51,6 +52,7 @@ TEXTS = {
     "lists.txt": str([list(edge) for edge in RING]).replace("], [", "],\n ["),
     "tuples with data.txt": "".join(f"({i}, {j}, {{'weight': 1.5}})\n" for i, j in RING),
     "arrows.txt": LINES.replace(" ", " -> "),
+    "arrows between hosts.txt": "".join(f"rack {i} -- rack {j}\n" for i, j in [(0, 1), (1, 2), (2, 3), (3, 4), (0, 4)]),
     "lines.txt": LINES.replace(" ", "--"),
     "Pajek.net": "*Vertices 5\n1 1\n2 2\n3 3\n4 4\n5 5\n*Edges\n" + FROM_1.replace("\t", " "),
 }
@@ -129,9 +131,13 @@ def test_names_stay_beside_the_numbers(tmp_path: Path) -> None:
 
 
 def test_an_odd_label_is_named(tmp_path: Path) -> None:
-    for text, odd in (("0 ~ 1\n", "~"), ("0 -> 1, 1 -> 2\n", "0 -> 1"), ("0 1\n(1, 2)\n", r"\(1,")):
+    for text, odd in (
+        ("0 ~ 1\n", "'~' is neither"),
+        ("0 -> 1, 1 -> 2\n", "'0 -> 1'"),
+        ("0 1\n(1, 2)\n", "only '.1, 2"),
+    ):
         (tmp_path / "a.txt").write_text(text)
-        with pytest.raises(ConfigError, match=rf"line \d: '{odd}' is neither a number nor a name"):
+        with pytest.raises(ConfigError, match=rf"line \d.* {odd}"):
             read_file(tmp_path / "a.txt")
 
 
@@ -141,7 +147,7 @@ def test_arrows_count_if_every_node_reaches_every_other(tmp_path: Path) -> None:
     assert found.graph.is_directed()
     assert [found.graph.nodes[node]["name"] for node in range(3)] == ["New York", "Oslo", "Rome"]
     assert found.graph.edges[1, 2] == {"weight": 0.5}
-    assert not read_file(tmp_path / "a.txt", directed=False).graph.is_directed()
+    assert not read_file(tmp_path / "a.txt", Reading(directed=False)).graph.is_directed()
     (tmp_path / "b.txt").write_text("0 -> 1\n1 -> 2\n")
     with pytest.warns(UserWarning, match="2 edges, undirected, since along its arrows not every node reaches"):
         gallery.load(validate_sections(topology="./b.txt").topology, 3, tmp_path)

@@ -12,7 +12,7 @@ import networkx as nx
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.topology.files.file_graph import has_odd_labels
+from decentral.topology.files.file_graph import Reading, has_odd_labels
 from decentral.topology.files.graph_files import read_file
 
 from .saved_graphs import SEPARATORS, WRITERS, draw_graphs
@@ -90,7 +90,7 @@ def judge(graph: nx.Graph, path: Path) -> str:
     """Return `right`, `another graph`, or the error by which a file is refused."""
     is_list = path.name.startswith(EDGE_LISTS) or is_adjacency_list(path.name)
     try:
-        found = read_file(path, **({"directed": True} if is_list and graph.is_directed() else {}))
+        found = read_file(path, Reading(directed=True if is_list and graph.is_directed() else None))
     except ConfigError as error:
         return str(error)
     if has_odd_labels(found):

@@ -1,10 +1,10 @@
 """The cells of a table of links: values told from names, and their numbers in bits per second or seconds."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from decentral.config.text_spellings import AMBIGUOUS, MISSING, find_decimal_signs
+from decentral.config.text_spellings import MISSING, choose_decimal_sign
 from decentral.config.units import TIMES, UNLIMITED, Quantity, parse_quantity, split_amount
 
 _EMPTY = MISSING | {"\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}", "--", "x"}
@@ -44,36 +44,10 @@ def is_value(text: str) -> bool:
     return is_empty(text) or is_amount(text)
 
 
-def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, given: str | None = None) -> str:
-    """Return the decimal sign by which numbers such as 1,250 are read: the one that the other numbers show.
-
-    Args:
-        separator: that of the fields of a file; None for spaces, and for lists.
-        given: the sign that the user states, for a table that shows none.
-
-    Raises:
-        AmbiguousNumberError: such a number can be read in two ways.
-    """
-    amounts = {amount: cell for cell in cells if (amount := split_amount(cell.text))}
-    numbers = [amount.number for amount in amounts]
-    shown = find_decimal_signs(lambda sign, pattern: any(sign in text and re.search(pattern, text) for text in numbers))
-    if len(shown) == 1:
-        return min(shown)
-    if given is not None:
-        return given
-    # A table of fixed decimals has no whole numbers, and no other table has a zero as its last decimal.
-    units_of_whole = {amount.unit for amount in amounts if amount.number.isdecimal() and int(amount.number)}
-    for amount, cell in amounts.items():
-        if not re.match(AMBIGUOUS, amount.number):
-            continue
-        is_padded = separator == "\t" and amount.unit in units_of_whole and amount.number.endswith("0")
-        if "," in amount.number or separator == ";" or is_padded:
-            sign = "comma" if "," in amount.number else "point"
-            raise AmbiguousNumberError(
-                f"found {cell.text!r} in {cell.where}; required: a number without a {sign} that may separate "
-                f"thousands, such as {re.sub('[.,]', '', amount.number)} or {amount.number}0"
-            )
-    return "."
+def find_decimal_sign(cells: Iterable[Entry], separator: str | None, given: str | None) -> str:
+    """Return the decimal sign of the numbers among some cells; see `choose_decimal_sign`, which raises its errors."""
+    amounts = ((split_amount(cell.text), cell) for cell in cells if is_amount(cell.text))
+    return choose_decimal_sign({amount.number: cell.where for amount, cell in amounts if amount}, separator, given)
 
 
 def parse_cell(
@@ -98,7 +72,3 @@ def parse_cell(
         return parse_quantity(cell.text, quantity, factor, decimal)
     except ValueError as error:
         raise type(error)(f"found {cell.text[:40]!r} in {cell.where}; required: {error}") from error
-
-
-class AmbiguousNumberError(ValueError):
-    """A number such as 1,250 may have a decimal separator, or one of thousands."""

@@ -1,7 +1,7 @@
-"""Split the text of a table of links into its header, its rows of values, and the notes around them.
+"""Tells the header of a table of links from its rows of values, and from the notes around them.
 
-The lines are split by `text_layout`, as those of data are. But rows may be as short as those of a triangle, and titles
-may outnumber them, so their lengths alone do not tell what they are.
+`text_layout` splits its lines. But rows may be as short as those of a triangle, and titles may outnumber them, so their
+lengths alone do not tell what they are.
 """
 
 import csv
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from decentral.config.link_tables.cells import is_amount, is_value
+from decentral.config.link_tables.cells import is_amount, is_empty, is_value
 from decentral.config.link_tables.headings import HOST_WORDS, find_roles
 from decentral.config.link_tables.names import (
     are_names,
@@ -18,21 +18,11 @@ from decentral.config.link_tables.names import (
     is_numbering,
     simplify_name,
 )
-from decentral.config.text_encoding import QUOTES, SPACES
-from decentral.config.text_layout import (
-    SAMPLE_ROWS,
-    SEPARATORS,
-    Row,
-    find_separator,
-    split_rows,
-    take_declared_separator,
-)
+from decentral.config.text_layout import FIND, SAMPLE_ROWS, Cells, Row, split_table
 from decentral.config.units import is_unit
 
-_COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A))""", re.IGNORECASE)
-_MARKDOWN = re.compile(r"[\s|:+]*[-=]{3}[-=\s|:+]*|```\w*")  # the line below a header, or a fence
-_LIKELIER = {",": rb"^(?=.*[\t;|]).*\d,\d", None: rb"[\t;|]|,(?!\d)|(?<!\d),"}
-"""Signs that the commas of a line are decimal ones, or that its spaces stand within fields."""
+_MARKDOWN = re.compile(r"(?m)^(?:[ \t|:+]*[-=]{3}[-= \t|:+]*|```\w*)\r?$")  # the line below a header, or a fence
+_BRACKETED = re.compile(r"[(\[].*[])]")
 _SENTENCE = re.compile(r".*:(?: .*)?|\S+ \S+ .*")
 
 
@@ -84,29 +74,20 @@ def read_sheet(text: str, nodes: int) -> Sheet:
     Raises:
         csv.Error: the text is no table.
     """
-    if "\0" in text:
-        raise csv.Error("it contains binary data")
-    lines = text.translate(SPACES | QUOTES).splitlines()
-    comments = [line.strip().lstrip("#% ") for line in lines if _COMMENT.match(line)]
-    lines = ["" if _COMMENT.match(line) or _MARKDOWN.fullmatch(line) else line for line in lines]
-    content, separator = take_declared_separator("\n".join([*lines, ""]).encode())
-    if not content.strip(b" \n" + "".join(SEPARATORS).encode()):
-        return Sheet([], [], comments, separator)
-    separator = separator or _choose_separator(content)
-    rows = _split(content, separator)
-    last_field = rows[-1].fields[-1]
-    if content.count(b'"') % 2 and content.rpartition(b'"')[2].decode().split() == last_field.split():
-        raise csv.Error(f"the quotation mark before {last_field[:20]!r} is never closed")
-    titles, header, rows = _split_off_top(_remove_margin(rows, nodes), nodes, separator)
-    header = header or _find_commented_header(comments, separator, rows)
+    cells = split_sheet(text)
+    if not cells.rows:
+        return Sheet([], [], cells.comments, cells.separator)
+    rows = [Row(line, [" ".join(field.split()) for field in fields]) for line, fields in cells.rows]
+    titles, header, rows = _split_off_top(_remove_margin(rows, nodes), nodes, cells.separator)
+    header = header or _find_commented_header(cells._replace(rows=rows))
     end = len(rows)
     while end and _is_footer(rows[end - 1], header, rows[: end - 1], nodes):
         end -= 1
     notes = [" ".join(row.fields).strip() for row in (*titles, *rows[end:])]
-    return _put_names_first(Sheet(header, rows[:end], [*notes, *comments], separator))
+    return put_names_first(Sheet(header, rows[:end], [*notes, *cells.comments], cells.separator))
 
 
-def _put_names_first(sheet: Sheet) -> Sheet:
+def put_names_first(sheet: Sheet) -> Sheet:
     """Return a matrix with the names of its rows in the first column, where they may have followed other columns."""
     if sheet.names_rows_in_header or len(sheet.header) < sheet.width - 1 or len(sheet.rows) < 2:
         return sheet
@@ -121,48 +102,34 @@ def _put_names_first(sheet: Sheet) -> Sheet:
     return sheet
 
 
-def _choose_separator(content: bytes) -> str | None:
-    """Return the separator that a table of data would have, unless another one sets more numbers apart."""
-    usual = find_separator(content)
-    counts = {separator: _count_amounts(content, separator) for separator in (usual or "\t", *SEPARATORS, None)}
-    best = max(counts, key=lambda separator: counts[separator])
-    return best if counts[best] else usual
+def split_sheet(text: str, separator: str | None = FIND) -> Cells:
+    """Split a table of links or edges, also one of Markdown, into rows without empty fields at their ends.
+
+    Raises:
+        csv.Error: the text is no table.
+    """
+    if "\0" in text:  # it would be an invisible part of a name
+        raise csv.Error("it contains binary data")
+    cells = split_table(_MARKDOWN.sub("", text), separator=separator, has_comments=True)
+    for _, fields in cells.rows:
+        while len(fields) > 1 and not fields[-1]:
+            fields.pop()
+        if cells.separator is None and not "".join(fields).isdecimal():
+            fields[:] = _join_units(fields)
+    return cells
 
 
-def _count_amounts(content: bytes, separator: str | None) -> int:
-    """Count the numbers that a separator sets apart, in the lines that show no likelier one."""
-    lines = content.splitlines(keepends=True)[:SAMPLE_ROWS]
-    if separator in _LIKELIER:
-        lines = [line for line in lines if not re.search(_LIKELIER[separator], line)]
-    rows = [row.fields for row in split_rows(b"".join(lines), separator) if len(row.fields) > 1]
-    if separator is None:  # spaces also set apart the numbers of a title
-        rows = [fields for fields in rows if _ends_in_values(fields)]
-    return sum(is_amount(field) for fields in rows for field in fields)
-
-
-def _ends_in_values(fields: Sequence[str]) -> bool:
-    """Return whether no word follows a number, unless in a comment."""
-    fields = " ".join(fields).partition("#")[0].split()
-    first = next((index for index, field in enumerate(fields) if is_amount(field)), 0)
-    return all(is_value(field) or is_unit(field) for field in fields[first:])
-
-
-def _split(content: bytes, separator: str | None) -> list[Row]:
-    if separator is None:
-        content = re.sub(rb"#(?![Nn]/[Aa]).*", b"", content)
-    rows = []
-    for line, raw_fields in split_rows(content, separator):
-        end = max((column for column, field in enumerate(raw_fields, start=1) if field), default=1)
-        fields = [" ".join(field.split()) for field in raw_fields[:end]]
-        rows.append(Row(line, _join_units(fields) if separator is None else fields))
-    return rows
+def list_commented_rows(cells: Cells) -> list[list[str]]:
+    """Return the fields of each comment, one of which may name the columns, as NumPy writes a header."""
+    plain = (comment.replace('"', "") for comment in cells.comments[:SAMPLE_ROWS])
+    return [row.fields for comment in plain for row in split_sheet(comment, cells.separator).rows]
 
 
 def _join_units(fields: Sequence[str]) -> list[str]:
     """Return the fields of a row that spaces separate, with `941 Mbits/sec` and `rate (Mbit/s)` as one each."""
     joined: list[str] = []
     for field in fields:
-        if joined and ((is_unit(field) and is_amount(joined[-1])) or re.fullmatch(r"[(\[].*[])]", field)):
+        if joined and ((is_unit(field) and is_amount(joined[-1])) or _BRACKETED.fullmatch(field)):
             joined[-1] += f" {field}"
         else:
             joined.append(field)
@@ -203,22 +170,25 @@ def _split_off_top(rows: list[Row], nodes: int, separator: str | None) -> tuple[
     if position is None:
         start = next((index for index, row in enumerate(rows) if not _is_title(row, usual_words, separator)), len(rows))
         return rows[:start], [], rows[start:]
-    header = rows[position].fields
-    body = rows[position + 1 :]
-    if body and _is_row_of_units(body[0].fields) and len(body[0].fields) <= len(header):
-        units = [unit.strip("()[]") for unit in body.pop(0).fields] + [""] * len(header)
-        header = [f"{name} ({unit})" if unit else name for name, unit in zip(header, units, strict=False)]
-    return rows[:position], header, body
+    return rows[:position], *take_row_of_units(rows[position].fields, rows[position + 1 :])
+
+
+def take_row_of_units(header: list[str], body: list[Row]) -> tuple[list[str], list[Row]]:
+    """Return a header with the units that the row below it gives, if any, and the other rows."""
+    if not (body and _is_row_of_units(body[0].fields) and len(body[0].fields) <= len(header)):
+        return header, body
+    units = ["" if is_empty(unit) else unit.strip("()[]") for unit in body[0].fields] + [""] * len(header)
+    return [f"{name} ({unit})" if unit else name for name, unit in zip(header, units, strict=False)], body[1:]
 
 
 def _find_header(rows: Sequence[Row], width: int, usual_words: int, nodes: int) -> int | None:
     """Return the index of the last row that may be the header before the values begin; those above it are titles."""
-    while len(rows) > 2 and _is_sentence(rows[-1]) and not _is_sentence(rows[-2]) and _has_amount(rows[-2]):
+    while len(rows) > 2 and is_sentence(rows[-1]) and not is_sentence(rows[-2]) and _has_amount(rows[-2]):
         rows = rows[:-1]  # a remark below the table
     position = None
     for index, row in enumerate(rows):
         header: list[str] = [] if position is None else rows[position].fields
-        is_like_header = len(header) == len(row.fields) and not _is_sentence(rows[position or 0])
+        is_like_header = len(header) == len(row.fields) and not is_sentence(rows[position or 0])
         if (row.fields[0] and row.fields[0] in header[1:]) or (is_like_header and all(map(is_amount, row.fields))):
             break
         if _is_header(row.fields, rows[index + 1 :], width, nodes):
@@ -232,7 +202,7 @@ def _find_header(rows: Sequence[Row], width: int, usual_words: int, nodes: int) 
     return position
 
 
-def _is_sentence(row: Row) -> bool:
+def is_sentence(row: Row) -> bool:
     """Return whether a row begins with three words in one field, or with a label such as `Source:`."""
     return _SENTENCE.fullmatch(next(filter(None, row.fields), "")) is not None
 
@@ -243,12 +213,13 @@ def _is_title(row: Row, usual_words: int, separator: str | None) -> bool:
     if separator is None and _count_words(row) > usual_words + 1:
         return True
     return not any(map(is_value, filled)) and (
-        len(filled) == 1 or usual_words == 1 or _is_sentence(row) or " " in filled[-1]
+        len(filled) == 1 or usual_words == 1 or is_sentence(row) or " " in filled[-1]
     )
 
 
 def _is_row_of_units(fields: Sequence[str]) -> bool:
-    return len(fields) > 1 and all(is_unit(field.strip("()[]")) for field in fields if field) and fields[-1] != "us"
+    units = [field.strip("()[]") for field in fields if not is_empty(field)]
+    return len(fields) > 1 and bool(units) and all(map(is_unit, units)) and fields[-1] != "us"
 
 
 def _is_header(fields: Sequence[str], below: Sequence[Row], width: int, nodes: int) -> bool:
@@ -279,15 +250,14 @@ def _has_numbers_as_names(fields: Sequence[str], rows: Sequence[Row]) -> bool:
     return not all(map(is_value, fields)) and len({*row_names}) == nodes > 1 and {*row_names} <= {*fields}
 
 
-def _find_commented_header(comments: Sequence[str], separator: str | None, rows: Sequence[Row]) -> list[str]:
-    """Return the comment that names the columns, as NumPy writes a header; an empty list if there is none."""
-    names = {simplify_name(row.fields[0]) for row in rows}
-    width = max((len(row.fields) for row in rows), default=0)
-    for comment in comments:
-        for _, fields in _split(comment.encode(), separator):
-            has_names = not any(map(is_amount, fields)) and names <= {*map(simplify_name, fields)}
-            if (has_names and len(fields) > 1) or (len(fields) == width and find_roles(fields)):
-                return fields
+def _find_commented_header(cells: Cells) -> list[str]:
+    """Return the comment that names the columns; an empty list if there is none."""
+    names = {simplify_name(row.fields[0]) for row in cells.rows}
+    width = max((len(row.fields) for row in cells.rows), default=0)
+    for fields in list_commented_rows(cells):
+        has_names = not any(map(is_amount, fields)) and names <= {*map(simplify_name, fields)}
+        if (has_names and len(fields) > 1) or (len(fields) == width and find_roles(fields)):
+            return fields
     return []
 
 
@@ -299,7 +269,7 @@ def _is_footer(row: Row, header: Sequence[str], above: Sequence[Row], nodes: int
     known = {simplify_name(name) for fields in (header, *(other.fields[:2] for other in above)) for name in fields}
     if not known.isdisjoint(simplify_name(field) for field in row.fields[:2] if not is_value(field)):
         return False
-    if above and _is_sentence(row) and not any(map(_is_sentence, above)):
+    if above and is_sentence(row) and not any(map(is_sentence, above)):
         # The last host of a list may have a longer name than all others.
         return len(above) >= nodes or not _has_amount(row) or len(row.fields) < len(above[-1].fields)
     usual_words = _count_usual_words(above)

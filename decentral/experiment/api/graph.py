@@ -44,7 +44,7 @@ class Graph:
             self.topology = topology
             return
         if nodes is None:
-            nodes = _choose_node_count(topology)
+            nodes = _choose_node_count(topology, options)
         is_networkx = bool(list_turns(topology))
         with prefix_errors_with_key():
             checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if is_networkx else topology})
@@ -99,10 +99,11 @@ class Graph:
         return self.plot()._repr_png_()
 
 
-def _choose_node_count(topology: str | GraphOrTurns) -> int:
+def _choose_node_count(topology: str | GraphOrTurns, options: dict[str, Any]) -> int:
     """Return the size of a graph that has a fixed size, and `DEFAULT_NODES` for any other."""
     if turns := list_turns(topology):
         return count_nodes(turns)
     with suppress(ConfigError):  # loading the graph raises the error again, and then names the key
-        return gallery.count_nodes(str(topology), Path()) or DEFAULT_NODES
+        section = validate_sections(topology={**options, "name": topology}).topology
+        return gallery.count_nodes(section, Path()) or DEFAULT_NODES
     return DEFAULT_NODES

@@ -1,4 +1,4 @@
-"""Parser of adjacency lists: in each line a node and its neighbors, `i j k ...`."""
+"""Adjacency lists: in each line a node and its neighbors, `i j k ...`. `config.text_layout` splits their lines."""
 
 import re
 from dataclasses import replace
@@ -6,21 +6,20 @@ from dataclasses import replace
 import networkx as nx
 
 from decentral.config.text_encoding import decode
-from decentral.config.text_files import Row, read_rows
-from decentral.topology.files.file_graph import FileGraph, Label, ListedEdge, build_graph, parse_end, parse_label
-from decentral.topology.files.networkx_lists import (
-    REMEDY,
-    has_adjacency_header,
-    has_mappings,
-    is_bracketed,
-    list_lines,
-    split_neighbors,
-)
+from decentral.config.text_layout import SEPARATORS, Row, split_table
+from decentral.topology.files.file_graph import FileGraph, ListedEdge, Reading, build_graph, parse_end, parse_label
+from decentral.topology.files.python_lists import REMEDY, list_lines, mask, unmask
 
-_NO_NEIGHBORS = re.compile(r"^\S+[\t;|, ]0$")
+_HEADER = re.compile(r"#.*\r?\n# GMT .*\r?\n#")
+_NO_NEIGHBORS = re.compile(r"\S+[\t;|, ]0")
 
 
-def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGraph:
+def is_saved_adjacency_list(text: str) -> bool:
+    """Return whether a text begins with the three comments that NetworkX writes above an adjacency list."""
+    return bool(_HEADER.match(text)) and not all(line.endswith("}") for line in list_lines(text))
+
+
+def parse_adjacency_list(content: bytes, reading: Reading) -> FileGraph:
     """Parse an adjacency list. A node that stands alone in its line needs no neighbor.
 
     Raises:
@@ -28,36 +27,44 @@ def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGr
             that is not strongly connected.
     """
     text = decode(content)
+    is_saved = is_saved_adjacency_list(text)
     lines = list_lines(text)
-    is_saved = has_adjacency_header(text)
-    if is_saved and any(has_mappings([line]) for line in lines):
-        raise ValueError("it is a multiline adjacency list; save it by `write_adjlist`")
     # Without edges, such a list has only a count of 0 after each node, and reads as a star around node 0.
-    if is_saved and len(lines) > 1 and all(_NO_NEIGHBORS.search(line) for _, line in lines):
-        raise ValueError("it may be a multiline adjacency list without edges; save it as GraphML")
-    split = split_neighbors(lines)
-    is_complete = split is not None and (is_saved or any(is_bracketed(row[0]) for row in split))
-    if split is not None and is_complete:
-        labels = [(where, list(map(parse_label, row))) for (where, _), row in zip(lines, split, strict=True)]
-    else:
-        rows = read_rows(text)
-        _check_names(rows, is_saved)
-        labels = [(row.where, [parse_end(field, row.where) for field in row.fields if field]) for row in rows]
+    has_counts = len(lines) > 1 and all(map(_NO_NEIGHBORS.fullmatch, lines))
+    if is_saved and (has_counts or any(line.endswith("}") for line in lines)):
+        raise ValueError("it looks like a multiline adjacency list; save it by `write_adjlist`, or as GraphML")
+    rows = _split_saved(mask(text)) if is_saved else split_table(mask(text), has_comments=True).rows
+    names = {field for row in rows for field in row.fields if field}
+    reading.check_size(len(names), sum(len(row.fields) - 1 for row in rows))
+    labels = [(row.where, [parse_end(unmask(field), row.where) for field in row.fields if field]) for row in rows]
     nodes = nx.empty_graph(label for _, row in labels for label in row)
     edges: list[ListedEdge] = [(row[0], neighbor, {}, where) for where, row in labels for neighbor in row[1:]]
-    if directed is None and is_saved and is_complete and _is_directed(edges, [row[0] for _, row in labels]):
-        return _build_directed(edges, nodes)
-    return build_graph(edges, directed, nodes, lists_nodes=is_complete)
-
-
-def _is_directed(edges: list[ListedEdge], order: list[Label]) -> bool:
-    """Return whether a list that NetworkX has saved has one-way edges; `order` has the node of each line.
-
-    Of an undirected graph, NetworkX lists each edge once, in the first of its two nodes' lines.
-    """
-    lines = {node: number for number, node in enumerate(order)}
+    is_complete = is_saved and _lists_each_node(rows)
+    line_of = {row[0]: number for number, (_, row) in enumerate(labels)}
     pairs = {(i, j) for i, j, *_ in edges}
-    return any(lines[j] < lines[i] for i, j in pairs) and any((j, i) not in pairs for i, j in pairs)
+    # Of an undirected graph, NetworkX lists each edge once, in the first of its two nodes' lines.
+    has_way_back = is_complete and any(line_of[j] < line_of[i] for i, j in pairs)
+    if reading.directed is None and has_way_back and any((j, i) not in pairs for i, j in pairs):
+        return _build_directed(edges, nodes)
+    return build_graph(edges, reading.directed, nodes, lists_nodes=is_complete)
+
+
+def _split_saved(text: str) -> list[Row]:
+    """Split a list that NetworkX has saved at the separator by which each node begins one line."""
+    for separator in (*(sign for sign in SEPARATORS if sign in text), None):
+        rows = split_table(text, separator=separator, has_comments=True).rows
+        if _lists_each_node(rows) and any(len(row.fields) > 1 for row in rows):
+            return rows
+    rows = split_table(text, has_comments=True).rows
+    has_names = any(isinstance(parse_label(field), str) for row in rows for field in row.fields)
+    if has_names and any(len(row.fields) > 1 for row in rows):
+        raise ValueError(f"not every name begins one line, so some contain the separator; {REMEDY}")
+    return rows
+
+
+def _lists_each_node(rows: list[Row]) -> bool:
+    heads = {row.fields[0] for row in rows}
+    return len(heads) == len(rows) and all(heads.issuperset(row.fields) for row in rows)
 
 
 def _build_directed(edges: list[ListedEdge], nodes: nx.Graph) -> FileGraph:
@@ -66,10 +73,3 @@ def _build_directed(edges: list[ListedEdge], nodes: nx.Graph) -> FileGraph:
     if not nx.is_strongly_connected(found.graph):
         raise ValueError(f"NetworkX has saved a directed graph, in which not every node reaches every other; {option}")
     return replace(found, direction_note=f", as NetworkX has saved it: a node sends to those in its line; {option}")
-
-
-def _check_names(rows: list[Row], is_saved: bool) -> None:
-    """Refuse a list of names that NetworkX has saved, in which not every node begins one line."""
-    has_names = any(isinstance(parse_label(field), str) for row in rows for field in row.fields)
-    if is_saved and has_names and any(len(row.fields) > 1 for row in rows):
-        raise ValueError(f"not every name begins one line, so some contain the separator; {REMEDY}")

@@ -1,6 +1,7 @@
 """Parser of Graphviz files, by the grammar of the DOT language; ports and layout are left out.
 
 An end of an edge may be a subgraph or a list, which stands for each of its nodes: `0 -- {2 3}` is two edges.
+NetworkX with pydot drops the edges within a cluster, and pydot reads `capacity=1Gbps` as 1.
 """
 
 import re
@@ -12,8 +13,16 @@ from typing import NamedTuple
 import networkx as nx
 
 from decentral.config.text_encoding import decode
-from decentral.topology.files.file_graph import FileGraph, Label, ListedEdge, build_graph, format_count, parse_label
-from decentral.topology.graph_validation import MAX_EDGES
+from decentral.config.units import is_unit, split_amount
+from decentral.topology.files.file_graph import (
+    FileGraph,
+    Label,
+    ListedEdge,
+    Reading,
+    build_graph,
+    format_count,
+    parse_label,
+)
 
 _TOKEN = re.compile(
     r"""\s+ | //[^\n]* | \#[^\n]* | /\*.*?\*/ | "(?P<quoted>(?:[^"\\]|\\.)*)" | (?P<sign> -> | -- | [{}\[\];,=:+<] ) |
@@ -47,13 +56,13 @@ class _Scope:
     subgraphs: dict[str, "_Scope"] = field(default_factory=dict)
 
 
-def parse_dot(content: bytes) -> FileGraph:
+def parse_dot(content: bytes, reading: Reading) -> FileGraph:
     """Parse a graph in the DOT language, the first if there are several.
 
     Raises:
         ValueError: it is no such graph.
     """
-    parser = _Parser(decode(content))
+    parser = _Parser(decode(content), reading)
     graphs = [parser.parse_graph()]
     while parser.token.kind != _END:
         graphs.append(parser.parse_graph())
@@ -63,21 +72,25 @@ def parse_dot(content: bytes) -> FileGraph:
 class _Parser:
     """Recursive descent over the tokens of a text."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, reading: Reading) -> None:
+        self._reading = reading
         self._tokens = _split(text)
         self.token = next(self._tokens)
 
     def parse_graph(self) -> FileGraph:
         self._accept("strict")
         self._directed = self._expect("graph", "digraph").kind == "digraph"
-        self._nodes: nx.Graph = nx.Graph()
+        self._nodes: dict[Label, dict[str, list[str]]] = {}
         self._edges: list[ListedEdge] = []
         self._declared: set[Label] = set()
         self._listed: set[tuple[Label, Label]] = set()
         self._accept(_NAME)
         self._parse_body(_Scope({}))
         self._accept(";")
-        found = build_graph(self._edges, self._directed, self._nodes, lists_nodes=self._declared == set(self._nodes))
+        self._reading.check_size(len(self._nodes), len(self._edges))
+        nodes = nx.Graph()
+        nodes.add_nodes_from(self._nodes.items())
+        found = build_graph(self._edges, self._directed, nodes, lists_nodes=self._declared == set(self._nodes))
         return replace(found, direction_note="")
 
     def _parse_body(self, scope: _Scope) -> None:
@@ -102,10 +115,9 @@ class _Parser:
         attributes = self._parse_attributes()
         self._declared.update(ends[0] if len(ends) == 1 else ())
         if len(ends) == 1 and name is not None and "pos" in attributes:
-            nx.set_node_attributes(self._nodes, dict.fromkeys(ends[0], attributes["pos"].rstrip("!").split(",")), "pos")
+            self._nodes |= {node: {"pos": attributes["pos"].rstrip("!").split(",")} for node in ends[0]}
         for sources, targets in pairwise(ends):
-            if len(self._edges) + len(sources) * len(targets) > MAX_EDGES:
-                raise ValueError(f"it has more than {MAX_EDGES:,} edges")
+            self._reading.check_size(0, len(self._edges) + len(sources) * len(targets))
             for source, target in product(sources, targets):
                 self._add_edge(source, target, scope.edge_defaults | attributes, f"line {line}")
 
@@ -128,7 +140,7 @@ class _Parser:
         node = parse_label(self._parse_name() if name is None else name)
         while self._accept(":"):  # a port, at which the edge is drawn
             self._parse_name()
-        self._nodes.add_node(node)
+        self._nodes.setdefault(node, {})
         return node
 
     def _parse_attributes(self) -> Attributes:
@@ -153,6 +165,8 @@ class _Parser:
         except ValueError as error:
             raise ValueError(f"{where} has the weight {attributes['weight'][:40]!r}, which is no number") from error
         data = {key: value for key, value in attributes.items() if not _DRAWING.fullmatch(key)} | weight
+        if (amount := split_amount(attributes.get("label", ""))) and is_unit(amount.unit):  # such as 100Mbps
+            data["label"] = attributes["label"]
         if not self._directed and (target, source) in self._listed:  # a parallel edge, not the way back
             source, target = target, source
         self._listed.add((source, target))

@@ -14,6 +14,7 @@ from unicodedata import normalize
 import networkx as nx
 
 from decentral.errors import Notice
+from decentral.topology.graph_validation import check_size
 
 Label = int | str
 ListedEdge = tuple[Label, Label, dict[str, Any], str]
@@ -32,8 +33,32 @@ NOTES = "table notes"
 """Attribute of a graph: the titles and comments of its table, which may name units."""
 
 MAX_NAMES = 6
+SMALL_NODES = 1000
 
 _NAME = re.compile(r"[^\W_].*|_.*\w.*|[-+]?[.\d].*|\(.*\)")
+
+
+class WrongSizeError(ValueError):
+    """A file has too many nodes or edges."""
+
+
+@dataclass(frozen=True)
+class Reading:
+    """What the experiment says of a file."""
+
+    nodes: int | None = None  # None for any number
+    directed: bool | None = None  # for a file that does not specify it
+    decimal: str | None = None  # the sign, for a table whose numbers show none
+    predates_checks: bool = False  # True for a stored run of release 0.5, which keeps the links that it had
+
+    def check_size(self, nodes: int, edges: int) -> None:
+        """Raise WrongSizeError if a graph is too large to be built. Validation says more about a small one."""
+        if self.nodes is not None and nodes > max(self.nodes, SMALL_NODES):
+            raise WrongSizeError(f"it has {nodes:,} nodes for nodes={self.nodes}; give a graph of {self.nodes} nodes")
+        try:
+            check_size(nodes, edges)
+        except ValueError as error:
+            raise WrongSizeError(str(error)) from error
 
 
 @dataclass(frozen=True)
@@ -199,7 +224,8 @@ def resolve_directed(declared: bool, requested: bool | None) -> bool:
     """
     if requested not in (None, declared):
         raise ValueError(
-            f"it specifies that it is {'directed' if declared else 'undirected'}, found directed: {requested}".lower()
+            f"it specifies that it is {'directed' if declared else 'undirected'}, found directed: "
+            f"{str(requested).lower()}; remove `directed`"
         )
     return declared
 

@@ -6,12 +6,11 @@ import networkx as nx
 import numpy as np
 from scipy.sparse import coo_array, csr_array, triu
 
-from decentral.topology.files.file_graph import FileGraph
-from decentral.topology.graph_validation import MAX_EDGES
+from decentral.topology.files.file_graph import FileGraph, Reading
 from decentral.topology.stochastic_matrices import TOLERANCE
 
 
-def build_matrix_graph(entries: Any) -> FileGraph:
+def build_matrix_graph(entries: Any, reading: Reading) -> FileGraph:
     """Build the graph of an `(n, n)` array or sparse matrix.
 
     It is undirected if the matrix is symmetric. Entries are weights, unless all of them are 0 or 1.
@@ -19,10 +18,13 @@ def build_matrix_graph(entries: Any) -> FileGraph:
     Raises:
         ValueError: the matrix is not square, too large, or has an entry that is not finite.
     """
-    matrix = csr_array(entries, dtype=np.float64)
-    size = matrix.shape[0]
-    if len(matrix.shape) != 2 or matrix.shape != (size, size) or not size:
+    if entries.dtype.kind not in "biuf":
+        raise ValueError(f"it holds {entries.dtype}")
+    if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1] or not entries.shape[0]:
         raise ValueError(f"its shape is {entries.shape}")
+    size = entries.shape[0]
+    reading.check_size(size, 0)
+    matrix = csr_array(entries.astype(np.float64))
     matrix.sum_duplicates()
     listed: Any = coo_array(matrix)
     if (infinite := ~np.isfinite(listed.data)).any():
@@ -33,8 +35,7 @@ def build_matrix_graph(entries: Any) -> FileGraph:
     kept: Any = coo_array(triu(matrix)) if undirected else listed
     used = kept.data != 0
     rows, columns, values = kept.row[used], kept.col[used], kept.data[used]
-    if len(rows) > MAX_EDGES:
-        raise ValueError(f"it has {len(rows):,} edges; at most {MAX_EDGES:,} are allowed")
+    reading.check_size(size, len(rows))
     order = np.lexsort((columns, rows))
     rows, columns, values = rows[order], columns[order], values[order]
     graph = nx.empty_graph(size, create_using=nx.Graph if undirected else nx.DiGraph)

@@ -1,6 +1,7 @@
 """Parser of JSON in the format of `networkx.node_link_data`.
 
-Edges name their ends by the nodes' `id`. NetworkX 1 and D3 name them by their positions in the list of nodes.
+Edges name their ends by the nodes' `id`. NetworkX 1 and D3 name them by their positions in the list of nodes,
+which `networkx.node_link_graph` takes for further nodes.
 """
 
 import json
@@ -13,6 +14,7 @@ from decentral.config.text_encoding import QUOTES, SPACES, decode
 from decentral.topology.files.file_graph import (
     FileGraph,
     ListedEdge,
+    Reading,
     build_graph,
     format_names,
     is_number,
@@ -23,7 +25,7 @@ from decentral.topology.files.file_graph import (
 _ENDS = ("source", "target")
 
 
-def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
+def parse_node_link(content: bytes, reading: Reading) -> FileGraph:
     """Parse a document with its edges under `edges` or `links`.
 
     Raises:
@@ -35,6 +37,7 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
     if (declared := document.get("directed")) not in (None, True, False):
         raise ValueError(f"its `directed` is {str(declared)[:40]!r}, neither true nor false")
     edges_key = "edges" if "edges" in document else "links"
+    reading.check_size(len(document["nodes"]), len(document[edges_key]))
     labels = _list_labels(document["nodes"])
     nodes = nx.Graph()
     nodes.graph.update(document["graph"] if isinstance(document.get("graph"), dict) else {})
@@ -42,7 +45,7 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
     by_position = edges_key == "links" and _names_positions(document, labels)
     names = dict(enumerate(labels)) if by_position else {label: label for label in labels}
     edges = (_parse_edge(edge, names, f"edge {number}") for number, edge in enumerate(document[edges_key]))
-    directed = directed if declared is None else resolve_directed(bool(declared), directed)
+    directed = reading.directed if declared is None else resolve_directed(bool(declared), reading.directed)
     found = build_graph(edges, directed, nodes, lists_nodes=True)
     note = found.direction_note if declared is None else ""
     note += "; its links name the nodes by their positions" if by_position else ""

@@ -12,10 +12,8 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.text_encoding import decode
-from decentral.config.text_spellings import parse_decimal
-from decentral.topology.files.file_graph import FileGraph, format_count, merge_parallel_edges, parse_label
-
-MAX_VERTICES = 5_000_000
+from decentral.config.text_spellings import parse_number
+from decentral.topology.files.file_graph import FileGraph, Reading, format_count, merge_parallel_edges, parse_label
 
 _WORD = re.compile(r'"([^"]*)"?|([^\s"]\S*)')
 _SECTION = re.compile(r"\*\s*([a-zA-Z]*)(.*)")
@@ -36,7 +34,7 @@ class _Section:
     lines: list[tuple[str, str]] = field(default_factory=list)  # position and text
 
 
-def parse_pajek(content: bytes) -> FileGraph:
+def parse_pajek(content: bytes, reading: Reading) -> FileGraph:
     """Parse a network of Pajek, the first if there are several.
 
     Raises:
@@ -44,7 +42,7 @@ def parse_pajek(content: bytes) -> FileGraph:
     """
     text = decode(content, "replace")  # Pajek writes in the code page of its system, on which only the labels depend
     sections, further = _take_network(_split_sections(text))
-    vertices = _Vertices(sections[0])
+    vertices = _Vertices(sections[0], reading)
     arcs: list[Link] = []
     edges: list[Link] = []
     for section in sections[1:]:
@@ -53,6 +51,7 @@ def parse_pajek(content: bytes) -> FileGraph:
         else:
             links, is_directed = list(_parse_links(section, vertices)), section.name.startswith("arcs")
         (arcs if is_directed else edges).extend(links)
+    reading.check_size(vertices.count, len(arcs) + len(edges))
     graph = nx.MultiDiGraph() if arcs else nx.MultiGraph()
     graph.add_nodes_from(vertices.list_nodes())
     backward = [(j, i, data) for i, j, data in edges if arcs and i != j]
@@ -95,10 +94,11 @@ def _split_words(line: str) -> list[str]:
 class _Vertices:
     """The vertices of a network. `nodes` has the node of each number: its label if all are distinct numbers."""
 
-    def __init__(self, section: _Section) -> None:
+    def __init__(self, section: _Section, reading: Reading) -> None:
         counts = [int(word) for word in section.arguments[:2] if word.isdecimal()]
-        if not counts or not 0 < counts[0] <= MAX_VERTICES:
-            raise ValueError(f"{section.where} has no number of vertices from 1 to {MAX_VERTICES:,}")
+        if not counts or not counts[0]:
+            raise ValueError(f"{section.where} has no number of vertices")
+        reading.check_size(counts[0], 0)
         self.count = counts[0]
         self.first_mode = counts[1] if len(counts) > 1 else 0
         self._labels: dict[int, str] = {}
@@ -150,11 +150,15 @@ def _parse_links(section: _Section, vertices: _Vertices) -> Iterator[Link]:
 def _parse_data(words: list[str]) -> dict[str, Any]:
     """Parse what follows the ends of a link: perhaps its weight, then names and values."""
     try:
-        weight = {"weight": parse_decimal(words[0])}
+        weight = {"weight": _parse_weight(words[0])}
     except (IndexError, ValueError):
         weight = {}
     pairs = zip(words[len(weight) :: 2], words[len(weight) + 1 :: 2], strict=False)
     return {key: value for key, value in pairs if key.isidentifier() and not _DRAWING.fullmatch(key)} | weight
+
+
+def _parse_weight(word: str) -> float:
+    return parse_number(word, "," if "," in word else ".")  # Pajek separates no thousands
 
 
 def _parse_matrix(section: _Section, vertices: _Vertices) -> tuple[list[Link], bool]:
@@ -166,7 +170,7 @@ def _parse_matrix(section: _Section, vertices: _Vertices) -> tuple[list[Link], b
     if len(words) != shape[0] * shape[1]:
         raise ValueError(f"the matrix in {section.where} has {len(words):,} entries for {shape[0]} by {shape[1]}")
     try:
-        entries = np.array([parse_decimal(word) for word in words]).reshape(shape)
+        entries = np.array([_parse_weight(word) for word in words]).reshape(shape)
     except ValueError as error:
         raise ValueError(f"the matrix in {section.where} has an entry that is no number") from error
     is_symmetric = not is_two_mode and np.array_equal(entries, entries.T)

@@ -6,52 +6,74 @@ from dataclasses import replace
 import networkx as nx
 import numpy as np
 
-from decentral.config.text_files import Row
-from decentral.config.text_spellings import parse_decimal
-from decentral.topology.files.file_graph import FileGraph, parse_label
+from decentral.config.link_tables.cells import Entry, find_decimal_sign, is_empty
+from decentral.config.link_tables.names import find_column
+from decentral.config.link_tables.sheets import Sheet, put_names_first
+from decentral.config.text_layout import Row
+from decentral.config.text_spellings import is_number, parse_number
+from decentral.topology.files.file_graph import FileGraph, Reading, parse_label
 from decentral.topology.files.matrix_graph import build_matrix_graph
 from decentral.topology.stochastic_matrices import Floats
 
-_NO_ENTRY = ("", "-", "na", "n/a", "nan", "inf")
-"""Cells, in lower case, by which a matrix with names says that two nodes have no link."""
 
-
-def parse_matrix(rows: Sequence[Row]) -> FileGraph | None:
+def parse_matrix(rows: Sequence[Row], separator: str | None, reading: Reading) -> FileGraph | None:
     """Parse a square table; return None if the rows are something else, such as a list of edges.
 
     Raises:
         ValueError: the table has the same names above and beside it, but an entry is no number.
     """
-    if any(row.rest for row in rows):
+    if len(rows) < 2 or len(rows) > len(rows[0].fields) + 1:
         return None
-    if (graph := _parse_numbers(rows)) is not None or len(rows) < 3:
-        return graph
-    size, header = len(rows) - 1, [_unquote(name) for name in rows[0].fields]
-    row_names, names = [_unquote(row.fields[0]) for row in rows[1:]], header[-size:]
-    if names == [f"V{number}" for number in range(1, size + 1)] and set(names).isdisjoint(row_names):
-        names = row_names  # R names columns so that have no names
-    if len(header) == size + 1:  # whose first field, the corner, is empty or a word
-        is_table = not header[0].isdigit() and (size > 2 or not header[0])
-    else:
-        is_table = len(header) == size > 2 and any(len(row.fields) > size for row in rows)
-    if is_table and len(set(names)) == size and set(names) == set(row_names):
-        by_name = dict(zip(row_names, rows[1:], strict=True))
-        return _name_nodes(_parse_named_rows([by_name[name] for name in names]), names)
-    if len(header) == len(set(header)) == size and (graph := _parse_numbers(rows[1:])) is not None:
-        return _name_nodes(graph, header)
-    return None
+    if (entries := _parse_square(rows, separator, reading)) is not None:
+        return build_matrix_graph(entries, reading)
+    names = rows[0].fields
+    if (named := _order_named_rows(put_names_first(Sheet(names, list(rows[1:]), [], separator)))) is not None:
+        names, entries = [row.fields[0] for row in named], _parse_named_rows(named, separator, reading)
+    elif len(names) == len(set(names)) == len(rows) - 1:
+        entries = _parse_square(rows[1:], separator, reading)
+    if entries is None:
+        return None
+    found = build_matrix_graph(entries, reading)
+    graph = nx.relabel_nodes(found.graph, dict(enumerate(map(parse_label, names))))
+    return replace(found, graph=graph, lists_nodes=True)
 
 
-def _parse_numbers(rows: Sequence[Row]) -> FileGraph | None:
+def _order_named_rows(sheet: Sheet) -> list[Row] | None:
+    """Return rows that begin with a name in the order of the columns of these names; None if there are no such."""
+    header, names = sheet.header, sheet.list_column(0)
+    if len(header) == len(names) > 2 and sheet.width > len(header):  # R writes no field above the names
+        header = ["", *header]
+    if header[1:] == [f"V{number}" for number in range(1, len(names) + 1)] and set(header).isdisjoint(names):
+        header = ["", *names]  # R names columns so that have no names
+    if header[0].isdigit() or len(names) <= (2 if header[0] else 1):
+        return None
+    found = [find_column(name, header[1:]) for name in names]
+    if sorted(found) != [[column] for column in range(len(names))]:
+        return None
+    # Further columns may have remarks, but no entries.
+    rows = [row for _, row in sorted(zip(found, sheet.rows, strict=True))]
+    if any(is_number(field) for row in rows for field in row.fields[len(rows) + 1 : len(header)]):
+        return None
+    return [Row(line, fields[: len(rows) + 1] + fields[len(header) :]) for line, fields in rows]
+
+
+def _parse_numbers(rows: Sequence[Row], separator: str | None, reading: Reading) -> dict[str, float]:
+    """Return the value of each text that is a number."""
+    cells = {field: row.line for row in rows for field in row.fields}
+    numbers = [Entry(text, f"line {line}") for text, line in cells.items() if is_number(text)]
+    decimal = find_decimal_sign(numbers, separator, reading.decimal)
+    return {cell.text: parse_number(cell.text, decimal) for cell in numbers}
+
+
+def _parse_square(rows: Sequence[Row], separator: str | None, reading: Reading) -> Floats | None:
     """Parse a square of numbers; return None for anything else, and for two or three rows that are edges."""
-    size = len(rows)
-    if size < 2 or any(len(row.fields) != size for row in rows):
+    if len(rows) < 2 or any(len(row.fields) != len(rows) for row in rows):
         return None
-    try:
-        entries = np.array([[parse_decimal(field) for field in row.fields] for row in rows])
-    except ValueError:
+    values = _parse_numbers(rows, separator, reading)
+    if not all(field in values for row in rows for field in row.fields):
         return None
-    return build_matrix_graph(entries) if size > 3 or _is_small_matrix(rows, entries) else None
+    entries = np.array([[values[field] for field in row.fields] for row in rows])
+    return entries if len(rows) > 3 or _is_small_matrix(rows, entries) else None
 
 
 def _is_small_matrix(rows: Sequence[Row], entries: Floats) -> bool:
@@ -73,28 +95,19 @@ def _is_small_matrix(rows: Sequence[Row], entries: Floats) -> bool:
     return is_matrix
 
 
-def _parse_named_rows(rows: Sequence[Row]) -> FileGraph:
-    """Parse rows that begin with a name. If one triangle is left empty, it mirrors the other."""
+def _parse_named_rows(rows: Sequence[Row], separator: str | None, reading: Reading) -> Floats:
+    """Parse rows that begin with a name. An empty cell is no edge, and an empty triangle mirrors the other."""
+    rows = [Row(row.line, row.fields[1:]) for row in rows]
+    values = _parse_numbers(rows, separator, reading)
     entries = np.full((len(rows), len(rows)), np.nan)
     for index, row in enumerate(rows):
-        if any(row.fields[len(rows) + 1 :]):
-            raise ValueError(f"{row.where} has {len(row.fields) - 1} entries for {len(rows)} names")
-        for column, field in enumerate(row.fields[1 : len(rows) + 1]):
-            try:
-                entries[index, column] = np.nan if field.lower() in _NO_ENTRY else parse_decimal(field)
-            except ValueError as error:
-                raise ValueError(f"{row.where} has {field[:40]!r} in a matrix of numbers") from error
-    is_empty = np.isnan(entries)
+        if len(row.fields) > len(rows):
+            raise ValueError(f"{row.where} has {len(row.fields)} entries for {len(rows)} names")
+        if words := [field for field in row.fields if field not in values and not is_empty(field)]:
+            raise ValueError(f"{row.where} has {words[0][:40]!r} in a matrix of numbers")
+        entries[index, : len(row.fields)] = [values.get(field, np.nan) for field in row.fields]
+    is_missing = np.isnan(entries) | (entries == np.inf)
     upper = np.triu_indices(len(rows), 1)
-    if is_empty[upper].all() or is_empty.T[upper].all():
-        entries = np.where(is_empty, entries.T, entries)
-    return build_matrix_graph(np.nan_to_num(entries, nan=0.0, posinf=np.inf, neginf=-np.inf))
-
-
-def _name_nodes(file_graph: FileGraph, names: Sequence[str]) -> FileGraph:
-    labels = dict(enumerate(map(parse_label, names)))
-    return replace(file_graph, graph=nx.relabel_nodes(file_graph.graph, labels), lists_nodes=True)
-
-
-def _unquote(name: str) -> str:
-    return name.strip('"')
+    if is_missing[upper].all() or is_missing.T[upper].all():
+        entries = np.where(is_missing, entries.T, entries)
+    return np.where(np.isnan(entries) | (entries == np.inf), 0.0, entries)
