@@ -82,11 +82,11 @@ def split_table(
         lines = content.decode().translate(SPACES | QUOTES).splitlines()
         comments = [line.strip().lstrip("#% ") for line in lines if _COMMENT.match(line)]
         content = "".join("\n" if _COMMENT.match(line) else f"{line}\n" for line in lines).encode()
-    content, declared = take_declared_separator(content)
-    separator = declared or separator
+    if declared := re.match(rb'"?sep=([\x00-\x7f])"?(?=\r?\n)', content):
+        content, separator = content[declared.end() :], declared[1].decode()
     uncommented = _TRAILING_COMMENT.sub(b"", content) if has_comments else content
     if separator == FIND:
-        separator = find_separator(uncommented)
+        separator = _find_separator(uncommented)
     if separator is None:
         content = uncommented
     return Cells(separator, list(islice(split_rows(content, separator), limit)), comments, content)
@@ -97,14 +97,7 @@ def read_lines(content: bytes) -> Iterator[str]:
     return TextIOWrapper(BytesIO(content), "utf-8", newline="")
 
 
-def take_declared_separator(content: bytes) -> tuple[bytes, str | None]:
-    """Return the text, in which a first line such as Excel's `sep=;` is emptied, and the separator that it declares."""
-    if declared := re.match(rb'"?sep=([\x00-\x7f])"?(?=\r?\n)', content):
-        return content[declared.end() :], declared[1].decode()
-    return content, None
-
-
-def find_separator(content: bytes) -> str | None:
+def _find_separator(content: bytes) -> str | None:
     """Return the separator that CleverCSV finds in the first lines; None for blanks, and for one column."""
     from clevercsv import Detector  # only those who read a table wait for it
 

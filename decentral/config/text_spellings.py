@@ -35,7 +35,7 @@ class AmbiguousNumberError(ValueError):
     """A number such as 1,250 may have a decimal separator, or one of thousands."""
 
 
-def parse_decimal(text: str) -> float:
+def _parse_decimal(text: str) -> float:
     """Return the number that a text denotes, also with a decimal comma.
 
     Raises:
@@ -48,7 +48,7 @@ def is_number(cell: str) -> bool:
     """Return whether a text is a number with either decimal sign."""
     cell = cell.strip(UNITS).replace("\u2212", "-")
     try:
-        parse_decimal(cell)
+        _parse_decimal(cell)
     except ValueError:
         return any(re.fullmatch(pattern, cell) for pattern in GROUPED.values())
     return True
@@ -134,7 +134,7 @@ def parse_number(cell: str, decimal: str) -> float:
         decimal = min(shown)
     if re.fullmatch(GROUPED[decimal], cell):
         cell = re.sub(GROUP_SIGNS[decimal], "", cell)
-    return parse_decimal(cell)
+    return _parse_decimal(cell)
 
 
 def simplify_text(text: str) -> str:
