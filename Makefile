@@ -134,7 +134,7 @@ $(VENV)/compiled: $(VENV)/installed-to-run
 	@echo "finishing the installation: compiling"
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
-	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
+	$(BIN)/python -c 'import torch; from decentral.primitives.weighted_sum import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
 	$(BIN)/python -c 'from decentral.primitives.warm_up import load_tree_loops; load_tree_loops()' & \
 	$(BIN)/python -c 'import torch; from decentral.primitives.warm_up import load_sweep_loop; load_sweep_loop(torch.float32)' & \
 	$(BIN)/decentral speedup two_sites --simulated --out $@.run -s limit=false -s budget_s=0.2 > $@.log 2>&1 \

@@ -32,14 +32,14 @@ ALLOWED_IMPORTS = {
     "config": "",
     "topology": "config",
     "primitives": "",
-    "interface": "patches config topology",
+    "interface": "patches config topology primitives",
     "optim": "patches config interface",
     "nn": "patches config interface",
     "compression": "config topology primitives interface",
     "data": "config interface",
     "algorithms": "config topology primitives interface optim nn compression data",
     "runtime": "patches config topology primitives interface nn compression algorithms",
-    "integrations": "patches config topology interface nn compression algorithms runtime",
+    "integrations": "patches config topology primitives interface nn compression algorithms runtime",
     "experiment": (
         "patches config topology primitives interface optim nn compression data algorithms runtime integrations"
     ),

@@ -39,19 +39,13 @@ def compress(
         raise ConfigError(f"--device: found {device!r}; required: auto, cpu, cuda or cuda:N")
     import torch
 
-    from decentral.experiment.benchmarks.compression import SUBJECTS, bench_compress, list_subjects
+    from decentral.experiment.benchmarks.compression import SUBJECTS, bench_compress
     from decentral.runtime.transport.gpu.devices import resolve_device
 
     torch_device = resolve_device(device)
-    if torch_device.type == "cuda" and dtype != "float32":
-        raise ConfigError(f"--dtype: found {dtype}; the GPU kernels support only float32: use --device cpu")
     for name in only or ():
         if name not in SUBJECTS:
             raise ConfigError(f"--only: unknown name {name!r}{suggest_name(name, SUBJECTS)}")
-        if name not in list_subjects(torch_device):
-            raise ConfigError(
-                f"--only: {name} has no GPU kernels; these compressors do: {'; '.join(list_subjects(torch_device))}"
-            )
     print_stderr("each compressor runs once before it is timed; its very first run compiles it")
     document = bench_compress(size, repetitions, getattr(torch, dtype), only or (), torch_device)
     if json:

@@ -1,7 +1,7 @@
 """Encodings of vectors in fewer bytes: compressors for methods with rounds, and codes for streams.
 
-For compressors, begin with the interface in `compressor`; `registry` lists them, and most have a file of their own.
-`kernels/` has their versions for GPUs. `stream_codes` lists the codecs of streams, and `fused_pass` runs them.
+For compressors, begin with the interface in `compressor`; `config/registry.py` lists them, with their files.
+`stream_codes` lists the codecs of streams, and `fused_pass` runs them.
 `trees/` has the arithmetic of the tree all-reduce.
 
 The names here are imported when they are first used, since `tree_hook` needs none of them.
@@ -11,15 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from decentral.compression.building import (
-        CompressorSpec,
-        build_compressor,
-        check_gpu_support,
-        compile_kernels,
-        list_gpu_compressors,
-        to_section,
-        warm_up,
-    )
+    from decentral.compression.building import CompressorSpec, build_compressor, to_section, warm_up
     from decentral.compression.compressor import Compressor, MalformedMessageError, Space
     from decentral.compression.random_key import RandomKey
 
@@ -30,9 +22,6 @@ __all__ = [
     "RandomKey",
     "Space",
     "build_compressor",
-    "check_gpu_support",
-    "compile_kernels",
-    "list_gpu_compressors",
     "to_section",
     "warm_up",
 ]

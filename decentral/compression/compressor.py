@@ -5,7 +5,7 @@ Each is built for one space of vectors. Unless numbers overflow or become subnor
     contractive with delta   E |C(x) - x|^2 <= (1 - delta) |x|^2
     unbiased with omega      E C(x) = x,  E |C(x) - x|^2 <= omega |x|^2
 
-Three encodings cover the forms of error feedback, each in as few passes over memory as possible:
+Three encodings cover the forms of error feedback:
 
     encode             send C(x)                                        plain compression
     encode_difference  send q = C(x - h),  h <- h + step q              CHOCO's xhat, EF21's g, LEAD's H (step alpha)
@@ -13,28 +13,31 @@ Three encodings cover the forms of error feedback, each in as few passes over me
 
 Receivers `add` messages to sums, s <- s + sum_j w_ij q_j. Senders and receivers decode a message to the same bits,
 including the sign of zero, so a node's h and its neighbors' copies of h stay equal.
+
+All of this follows from the three methods of `Codec`. `in_place.py` shows how to save their temporary vectors.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from math import prod
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.compression.deferred_checks import check_later
-from decentral.compression.gpu_dispatch import GPUKernels, flatten_for_kernels
+from decentral.compression.codec import Codec
+from decentral.compression.deferred_checks import check_count
 from decentral.compression.random_key import RandomKey
+from decentral.config.options import Internal
 from decentral.errors import DivergedError, LostNeighborError
-from decentral.interface.fused import is_fusible
 from decentral.interface.peer import Layout
-from decentral.primitives.dispatch import runs_on_kernels
+from decentral.primitives.placement import cut
+from decentral.primitives.ranges import count_nonfinite
+from decentral.primitives.weighted_sum import DTYPES, add_weighted_
 
-Array = np.ndarray[Any, Any]
+Flaws = Mapping[str, Tensor]
+"""What a message must not have, such as "values that are not finite", with a count `(1,)` that is 0 if it has not."""
 
 
 class MalformedMessageError(LostNeighborError):
@@ -67,44 +70,53 @@ class Space:
     def number_bytes(self) -> int:
         return self.dtype.itemsize
 
-    @property
-    def number_type(self) -> Any:
-        """NumPy type of one number."""
-        return np.float64 if self.dtype == torch.float64 else np.float32
 
-    @property
-    def unsigned_type(self) -> Any:
-        """NumPy type of unsigned integers of the same width."""
-        return np.uint64 if self.dtype == torch.float64 else np.uint32
+class Sink(NamedTuple):
+    """Where decoded values go: `target += weight * C(x)`, or without a weight `target <- C(x)`."""
+
+    target: Tensor
+    weight: float | None = None
+
+    def put_(self, values: Tensor, part: slice | None = None) -> None:
+        """Take the values of the whole vector, or of a part."""
+        target = self.target if part is None else cut(self.target, part)
+        if self.weight is None:
+            target.copy_(values)
+        else:
+            add_weighted_(target, (self.weight,), (values,))
 
 
 class Source(NamedTuple):
-    """The vector to encode, u = x - reference, and the target to update, `target += step * C(u)`."""
+    """The vector to encode, u = x - reference, and what else the sender has."""
 
-    x: Array
-    reference: Array  # empty if absent
-    target: Array  # empty if absent; may be x or the reference
-    step: Any
+    x: Tensor
+    reference: Tensor | None = None
+    sink: Sink | None = None  # gets C(u), with a weight; its target may be x or the reference
+    memory: Tensor | None = None  # see `init_memory`
 
+    def load(self) -> Tensor:
+        """Return u. It may be x itself, so it must not be changed."""
+        return self.x if self.reference is None else self.x - self.reference
 
-class Sink(NamedTuple):
-    """The target of decoding: `target += weight * C(x)` if `adding`, else `target <- C(x)`."""
-
-    target: Array
-    weight: Any
-    adding: bool
+    def load_part(self, part: slice, scratch: Tensor) -> Tensor:
+        """Return a part of u, which must not be changed: of x itself, or else in `scratch`, which is as long."""
+        if self.reference is None:
+            return cut(self.x, part)
+        return torch.sub(cut(self.x, part), cut(self.reference, part), out=scratch)
 
 
 @dataclass(frozen=True)
-class Compressor(ABC):
-    """A stateless compressor of the flat vectors of one space. `init_memory` returns state that the sender keeps."""
+class Compressor(Codec):
+    """A codec for the flat vectors of one space, on any device. `init_memory` returns state that the sender keeps."""
 
-    space: Space
+    dtypes: ClassVar[tuple[torch.dtype, ...]] = DTYPES
 
-    @property
-    @abstractmethod
+    space: Internal[Space]
+
+    @cached_property
     def message_bytes(self) -> int:
         """Size of every message."""
+        return self.count_bytes(self.space.size)
 
     @property
     def contraction(self) -> float | None:
@@ -134,26 +146,18 @@ class Compressor(ABC):
         """Allocate a message `(bytes,)` of uint8 for one of the encodings to fill."""
         return torch.zeros(self.message_bytes, dtype=torch.uint8, device=device)
 
-    def init_memory(self, key: RandomKey) -> Tensor | None:  # noqa: ARG002
+    def init_memory(self, key: RandomKey, device: torch.device | str = "cpu") -> Tensor | None:  # noqa: ARG002
         """Return the initial state that the sender carries between encodings; None for all but low rank."""
         return None
-
-    @property
-    def has_kernels(self) -> bool:
-        """True if the compressor runs on a GPU."""
-        return False
-
-    def load_kernels(self) -> GPUKernels:
-        """Return the GPU kernels; imports triton."""
-        raise ValueError(f"found vectors on a GPU; {type(self).__name__} has no kernels for them")
 
     def encode(self, x: Tensor, out: Tensor, key: RandomKey, memory: Tensor | None = None) -> Tensor:
         """Write C(x) of `x: (d,)` into `out`, made by `allocate_message`, and return `out`.
 
         Raises:
-            DivergedError: x has numbers that are not finite, or too large for the message.
+            DivergedError: x has numbers that are not finite, or too large for the message. On a GPU, a later call
+                raises it.
         """
-        return self._dispatch_encode(x, None, None, 1.0, out, key, memory)
+        return self._write(Source(self._flatten(x), memory=memory), out, key)
 
     def encode_difference(
         self,
@@ -175,7 +179,8 @@ class Compressor(ABC):
         Raises:
             DivergedError: as in `encode`; the reference is then undefined.
         """
-        return self._dispatch_encode(x, reference, reference, step, out, key, memory)
+        flat = self._flatten(reference)
+        return self._write(Source(self._flatten(x), flat, Sink(flat, step), memory), out, key)
 
     def encode_residual(self, x: Tensor, out: Tensor, key: RandomKey, memory: Tensor | None = None) -> Tensor:
         """Write q = C(x) of `x: (d,)` into `out`, keep the rest in x, `x <- x - q`, and return `out`.
@@ -183,34 +188,18 @@ class Compressor(ABC):
         Raises:
             DivergedError: as in `encode`; x is then undefined.
         """
-        return self._dispatch_encode(x, None, x, -1.0, out, key, memory)
-
-    @property
-    def fits_kernels(self) -> bool:
-        """True if the compressor has kernels for a GPU, and for vectors of its dtype."""
-        return self.has_kernels and self.space.dtype == torch.float32
-
-    def needs_host(self, x: Tensor) -> bool:
-        """True if vectors like `x` are compressed in main memory, for want of kernels for their device."""
-        return not (x.is_cpu or x.is_meta or (self.fits_kernels and runs_on_kernels(x)))
+        flat = self._flatten(x)
+        return self._write(Source(flat, None, Sink(flat, -1.0), memory), out, key)
 
     def decode(self, message: Tensor, out: Tensor, key: RandomKey) -> Tensor:
         """Decode a message of the key's round into `out: (d,)`, and return `out`.
 
         Raises:
-            MalformedMessageError: not such a message; `out` is unchanged.
+            MalformedMessageError: as in `read`. On a CPU, `out` is then unchanged.
         """
-        if self.needs_host(out):
-            out.copy_(self.decode(message.cpu(), torch.empty_like(out, device="cpu"), key))
-        elif runs_on_kernels(out):
-            flat = flatten_for_kernels(out, self.space.size, self.space.dtype)
-            self.load_kernels().decode(self.read(message.to(out.device), key), flat, 1.0, False, key)
-            torch.autograd.graph.increment_version(out)
-        elif not out.is_meta:
-            numbers = self._to_array(out)
-            parts = self.read(message, key)
-            self._decode(parts, Sink(numbers, self.space.number_type(1), False), key)
-            torch.autograd.graph.increment_version(out)
+        if not out.is_meta:
+            sink = Sink(self._flatten(out))
+            self._decode(self.read(message.to(out.device), key), sink, key)
         return out
 
     def add(self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey) -> None:
@@ -225,28 +214,13 @@ class Compressor(ABC):
             key: key of the round; errors name its node as the receiver.
 
         Raises:
-            MalformedMessageError: one of them is not such a message; none was added.
+            MalformedMessageError: as in `read`. On a CPU, none was added then.
         """
-        if x.is_meta:
-            return
-        if self.needs_host(x):
-            total = x.cpu()
-            self.add(total, weights, messages, key)
-            x.copy_(total)
-            return
-        ordered = sorted(weights.items())
-        on_gpu = runs_on_kernels(x)
-        if on_gpu:
-            flat = flatten_for_kernels(x, self.space.size, self.space.dtype, torch.float64)
-        else:
-            target = self._to_array(x, torch.float64)
-        parts = [self.read(messages[j].to(x.device), key, j) for j, _ in ordered]
-        for (_, weight), part in zip(ordered, parts, strict=True):
-            if on_gpu:
-                self.load_kernels().decode(part, flat, weight, True, key)
-            else:
-                self._decode(part, Sink(target, target.dtype.type(weight), True), key)
-        torch.autograd.graph.increment_version(x)
+        if not x.is_meta:
+            total = self._flatten(x, torch.float64)
+            senders = sorted(weights)
+            parsed = [self.read(messages[j].to(x.device), key, j) for j in senders]
+            self._add(total, [weights[j] for j in senders], parsed, key)
 
     def add_differences(
         self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey
@@ -261,137 +235,99 @@ class Compressor(ABC):
                 self.add(change, {j: weight, key.node: -weight}, messages, key)
         x.add_(change)
 
-    @abstractmethod
-    def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:
-        """Write the message, update the target, and return how many numbers cannot be sent."""
-
-    @abstractmethod
-    def _parse(self, message: Array, key: RandomKey) -> Any:
-        """Split a message of the right length into its parts, and check them.
-
-        Raises:
-            MalformedMessageError: `_encode` writes no such message.
-        """
-
-    @abstractmethod
-    def _decode(self, parts: Any, sink: Sink, key: RandomKey) -> None:
-        """Decode the parts that `_parse` returned."""
-
-    def _dispatch_encode(
-        self,
-        x: Tensor,
-        reference: Tensor | None,
-        target: Tensor | None,
-        step: float,
-        out: Tensor,
-        key: RandomKey,
-        memory: Tensor | None,
-    ) -> Tensor:
-        if x.is_meta:  # a dry run has no numbers
-            return out
-        if self.needs_host(x):
-            return self._encode_in_main_memory(x, reference, target, step, out, key, memory)
-        if runs_on_kernels(x):
-            unsendable = self._encode_on_gpu(x, reference, target, step, out, key)
-            check_later(unsendable, partial(self._divergence, key))
-        else:
-            absent: Array = np.empty(0, self.space.number_type)
-            h, target_array = (absent if vector is None else self._to_array(vector) for vector in (reference, target))
-            source = Source(self._to_array(x), h, target_array, self.space.number_type(step))
-            message = _to_aligned_array(out, self.message_bytes)
-            refused = self._encode(source, message, key, memory)
-            if message.ctypes.data != out.data_ptr():
-                out.copy_(torch.from_numpy(message))
-            if refused:
-                raise self._divergence(key, refused)
-        for written in (out, target, memory):
-            if written is not None:
-                torch.autograd.graph.increment_version(written)  # torch does not notice writes of compiled code
-        return out
-
-    def _divergence(self, key: RandomKey, unsendable: int) -> DivergedError:
-        return DivergedError(
-            f"node {key.node} diverged in round {key.round}: {unsendable} of the {self.space.size} elements that it "
-            "was to send are not finite or too large to be sent; lower optimizer.lr or the consensus step"
-        )
-
-    def _encode_in_main_memory(
-        self,
-        x: Tensor,
-        reference: Tensor | None,
-        target: Tensor | None,
-        step: float,
-        out: Tensor,
-        key: RandomKey,
-        memory: Tensor | None,
-    ) -> Tensor:
-        """Encode copies of an accelerator's vectors, and copy back what has changed."""
-        copies: dict[int, Tensor] = {}  # by id: the target may be x or the reference
-
-        def copy_of(vector: Tensor) -> Tensor:
-            if id(vector) not in copies:
-                copies[id(vector)] = vector.cpu()
-            return copies[id(vector)]
-
-        h, sum_, state = (None if vector is None else copy_of(vector) for vector in (reference, target, memory))
-        self._dispatch_encode(copy_of(x), h, sum_, step, copy_of(out), key, state)
-        for written in (out, target, memory):
-            if written is not None:
-                written.copy_(copy_of(written))
-        return out
-
-    def _encode_on_gpu(
-        self, x: Tensor, reference: Tensor | None, target: Tensor | None, step: float, out: Tensor, key: RandomKey
-    ) -> Tensor:
-        size = self.space.size
-        dtype = self.space.dtype
-        h, flat_target = (None if v is None else flatten_for_kernels(v, size, dtype) for v in (reference, target))
-        message = _check_message(out, self.message_bytes)
-        return self.load_kernels().encode(flatten_for_kernels(x, size, dtype), h, flat_target, step, message, key)
-
     def read(self, message: Tensor, key: RandomKey, sender: int | None = None) -> Any:
         """Split a message into its parts, and check that a sender writes them in the key's round.
 
         Raises:
             MalformedMessageError: no sender writes such a message in that round. On a GPU, a later call raises it.
         """
-        who = "a message" if sender is None else f"what node {sender} sent"
+        if mismatch := self._describe_mismatch(message):
+            raise _refuse(key, sender, mismatch)
+        parts = self._parse(align(message), key)
+        for flaw, count in self._find_flaws(parts, key).items():
+            check_count(count, partial(_refuse, key, sender, flaw))
+        return parts
 
-        def refuse(flaw: object, _: int = 1) -> MalformedMessageError:
-            return MalformedMessageError(f"node {key.node} cannot read {who} in round {key.round}: {flaw}")
+    def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
+        """Write the message into `out`, which is aligned, and give C(u) to the source's sink.
 
-        try:
-            if self.needs_host(message):
-                message = message.cpu()
-            if not runs_on_kernels(message):
-                return self._parse(_to_aligned_array(message, self.message_bytes), key)
-            parsed = self.load_kernels().parse(_check_message(message, self.message_bytes), key)
-        except MalformedMessageError as error:
-            raise refuse(error) from None
-        check_later(parsed.is_malformed, partial(refuse, parsed.flaw))
-        return parsed.parts
+        Returns:
+            Counts `(1,)` of elements that cannot be sent. The first that is not 0 is reported.
+        """
+        values = source.load()
+        nonfinite = count_nonfinite(values)
+        message = self.pack(values, key)
+        if mismatch := self._describe_mismatch(message):
+            raise ValueError(f"{type(self).__name__}.pack returned {mismatch}, as `count_bytes` says")
+        decoded = self._parse(out.copy_(message), key)
+        if source.sink is not None:
+            source.sink.put_(decoded)
+        return nonfinite, count_nonfinite(decoded)
 
-    def _to_array(self, vector: Tensor, wider: torch.dtype | None = None) -> Array:
-        flat = vector.detach()
-        allowed_dtypes = (self.space.dtype, wider)
-        if not is_fusible([flat]) or flat.dtype not in allowed_dtypes or flat.numel() != self.space.size:
+    def _parse(self, message: Tensor, key: RandomKey) -> Any:
+        """Return the parts of an aligned message of the right length, whatever its bytes are."""
+        values = self.unpack(message, self.space.size, key)
+        if values.dtype != self.space.dtype or values.shape != (self.space.size,):
             raise ValueError(
-                f"found {flat.numel()} elements of {flat.dtype} on {flat.device}; {type(self).__name__} was made for "
-                f"contiguous vectors of {self.space.size} elements of {self.space.dtype} in CPU memory"
+                f"{type(self).__name__}.unpack returned {tuple(values.shape)} of {values.dtype}; required: "
+                f"({self.space.size},) of `space.dtype`, {self.space.dtype}"
             )
-        return flat.numpy().reshape(-1)
+        return values
 
+    def _find_flaws(self, parts: Any, key: RandomKey) -> Flaws:  # noqa: ARG002
+        """Count what no sender writes. On a GPU the parts are decoded anyway, which must write nowhere else."""
+        return {"values that are not finite": count_nonfinite(parts)}
 
-def _check_message(message: Tensor, expected: int) -> Tensor:
-    if message.dtype != torch.uint8 or message.dim() != 1 or message.numel() != expected:
-        raise MalformedMessageError(
-            f"found {tuple(message.shape)} of {message.dtype}; required: a message of {expected} bytes"
+    def _decode(self, parts: Any, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
+        """Give the vector of a message's parts to the sink."""
+        sink.put_(parts)
+
+    def _add(self, total: Tensor, weights: Sequence[float], parsed: Sequence[Any], key: RandomKey) -> None:
+        for weight, parts in zip(weights, parsed, strict=True):
+            self._decode(parts, Sink(total, weight), key)
+
+    def _write(self, source: Source, out: Tensor, key: RandomKey) -> Tensor:
+        if source.x.is_meta:  # a dry run has no numbers
+            return out
+        if mismatch := self._describe_mismatch(out):
+            raise ValueError(f"found {mismatch}")
+        message = align(out.to(source.x.device))
+        unsendable = self._encode(source, message, key)
+        if message is not out:
+            out.copy_(message)
+        for count in unsendable:
+            check_count(count, partial(self._build_divergence, key))
+        return out
+
+    def _build_divergence(self, key: RandomKey, unsendable: int) -> DivergedError:
+        return DivergedError(
+            f"node {key.node} diverged in round {key.round}: {unsendable} of the {self.space.size} elements that it "
+            "was to send are not finite or too large to be sent; lower optimizer.lr or the consensus step"
         )
-    return message.detach()
+
+    def _describe_mismatch(self, message: Tensor) -> str | None:
+        if message.dtype == torch.uint8 and message.shape == (self.message_bytes,):
+            return None
+        return f"{tuple(message.shape)} of {message.dtype}; required: a message of {self.message_bytes} bytes"
+
+    def _flatten(self, vector: Tensor, wider: torch.dtype | None = None) -> Tensor:
+        space = self.space
+        has_dtype = vector.dtype in (space.dtype, wider) and (space.dtype in self.dtypes or vector.is_meta)
+        if not (has_dtype and vector.numel() == space.size and vector.is_contiguous()):
+            raise ValueError(
+                f"found {vector.numel()} elements of {vector.dtype}; {type(self).__name__} was made for contiguous "
+                f"vectors of {space.size} elements of {space.dtype}, and works on {' or '.join(map(str, self.dtypes))}"
+            )
+        return vector if vector.dim() == 1 and not vector.requires_grad else vector.detach().view(-1)
 
 
-def _to_aligned_array(message: Tensor, expected: int) -> Array:
-    checked = _check_message(message, expected)
-    # Compiled passes read 8-byte words, so a message at another address is copied.
-    aligned = checked if checked.is_contiguous() and checked.data_ptr() % 8 == 0 else checked.clone()
-    return aligned.numpy()
+def align(content: Tensor) -> Tensor:
+    """Return bytes that can be viewed as numbers of any dtype: these, or else a copy."""
+    if content.is_contiguous() and (content.data_ptr() | int(content.storage_offset())) % 8 == 0:
+        return content
+    return content.clone(memory_format=torch.contiguous_format)
+
+
+def _refuse(key: RandomKey, sender: int | None, found: str, _count: int = 1) -> MalformedMessageError:
+    what = "a message" if sender is None else f"what node {sender} sent"
+    return MalformedMessageError(f"node {key.node} cannot read {what} in round {key.round}: found {found}")

@@ -18,16 +18,18 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from decentral.compression import CompressorSpec, build_compressor, to_section
-from decentral.compression.compressor import Array, Compressor, Source, Space
+from decentral.compression.compressor import Compressor, Space
 from decentral.compression.random_key import RandomKey
 from decentral.compression.reduced_space import REDUCED_SIZE, estimate_contraction, reduce_compression
-from decentral.compression.sparse import Sparsifier
-from decentral.compression.uncompressed import Identity
-from decentral.errors import ConfigError
+from decentral.compression.stacking import stack_compressor
+from decentral.errors import ConfigError, DivergedError
 from decentral.topology.topology import Topology
+
+Array = np.ndarray[Any, Any]
 
 GRID: tuple[float, ...] = tuple(np.logspace(-3, 0, 20).tolist())
 PATIENCE = 3
@@ -145,28 +147,28 @@ class _Gossip:
     """CHOCO-Gossip of all nodes in one process. No message is decoded, since encoding adds the same values to h."""
 
     def __init__(self, graph: Topology, compressor: Compressor, steps: int) -> None:
-        self._compressor = compressor
-        self._number = compressor.space.number_type
+        self._compressor = stack_compressor(compressor, graph.nodes) or compressor
+        self._message = self._compressor.allocate_message()
+        self._number: Any = np.float64 if compressor.space.dtype == torch.float64 else np.float32
         self._steps = steps
-        self._nodes = graph.nodes
         turns = min(graph.schedule.period or steps, steps)
         self._mixings = [_to_fast_matrix(graph.schedule.matrix(turn).sparse, self._number) for turn in range(turns)]
         # The seed is fixed, so that every process finds the same gamma.
         drawn = np.random.default_rng(0).standard_normal((graph.nodes, compressor.space.size))
-        self._starts = drawn.astype(self._number)
-        self._message = np.empty(compressor.message_bytes, np.uint8)
+        self._starts: Array = drawn.astype(self._number)
 
     def run_trial(self, gamma: float, best: Trial) -> Trial:
         """Run the trial of one gamma, and stop it if it diverges or falls behind the best."""
         x = self._starts.copy()
         h = np.zeros_like(self._starts)
-        nodes = [Source(x[i], h[i], h[i], self._number(1)) for i in range(self._nodes)]
-        memories = [self._compressor.init_memory(RandomKey(0, 0, i)) for i in range(self._nodes)]
+        models, copies = (torch.from_numpy(array).view(-1, self._compressor.space.size) for array in (x, h))
+        memories = [self._compressor.init_memory(RandomKey(0, 0, i)) for i in range(len(models))]
+        senders = [*zip(models, copies, memories, strict=True)]
         initial_error = _error(x, h)
         errors = [1.0]
         with np.errstate(over="ignore", invalid="ignore"):
             for step in range(self._steps):
-                unsendable = sum(self._send(node, RandomKey(0, step, i), memories[i]) for i, node in enumerate(nodes))
+                unsendable = not self._send(senders, step)
                 x += self._number(gamma) * (self._mixings[step % len(self._mixings)] @ h - h)
                 if (step + 1) % _CHECK_INTERVAL == 0 or unsendable:
                     errors.append(_error(x, h) / initial_error)
@@ -185,14 +187,14 @@ class _Gossip:
             len(errors) > len(best.remaining_errors) or errors[-1] > _MAX_LAG * best.remaining_errors[len(errors) - 1]
         )
 
-    def _send(self, node: Source, key: RandomKey, memory: Tensor | None) -> int:
-        """Compute h += C(x - h), and return how many numbers cannot be sent."""
-        compressor = self._compressor
-        if isinstance(compressor, Sparsifier) and isinstance(compressor.values, Identity) and not compressor.unbiased:
-            selection = compressor.selector.select(node, key)  # the same result without a message, in half the time
-            node.target[selection.indices] += selection.values
-            return selection.unsendable
-        return compressor._encode(node, self._message, key, memory)
+    def _send(self, senders: Sequence[tuple[Tensor, Tensor, Tensor | None]], step: int) -> bool:
+        """Compute h += C(x - h) for each x, h and memory; return False if some numbers cannot be sent."""
+        try:
+            for node, (x, h, memory) in enumerate(senders):
+                self._compressor.encode_difference(x, h, self._message, RandomKey(0, step, node), memory=memory)
+        except DivergedError:
+            return False
+        return True
 
 
 def _error(x: Array, h: Array) -> float:

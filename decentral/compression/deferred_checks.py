@@ -1,4 +1,4 @@
-"""Checks of counts that a GPU has computed. The host looks at them when they have arrived, and does not wait for them.
+"""Checks of counts on any device. The host looks at those of a GPU when they have arrived, and does not wait for them.
 
 Reading a count at once would make the host wait for the GPU in each step. So an error is raised a step or two later, or
 before the next evaluation; the message names the round in which it occurred.
@@ -14,27 +14,28 @@ from torch import Tensor
 
 class _Pending(NamedTuple):
     number: Tensor  # in host memory, once it has arrived
-    arrived: Any  # CUDA event; None for a count that is there
+    arrived: Any  # CUDA event
     build_error: Callable[[int], Exception]
 
 
 _pending: deque[_Pending] = deque()
 
 
-def check_later(count: Tensor, build_error: Callable[[int], Exception]) -> None:
-    """Raise an error in a later call if a count is not 0.
+def check_count(count: Tensor, build_error: Callable[[int], Exception]) -> None:
+    """Raise an error if a count is not 0: for a CUDA GPU in a later call, and otherwise at once.
 
     Args:
         count: one integer or boolean, on any device.
         build_error: returns the error, given the count.
 
     Raises:
-        Exception: that of an earlier count, which has arrived.
+        Exception: that of this count, or of an earlier one, which has arrived.
     """
-    check_counts(wait=False)
     if not count.is_cuda:
-        _pending.append(_Pending(count, None, build_error))
+        if value := int(count.item()):
+            raise build_error(value)
         return
+    check_counts(wait=False)
     host = torch.empty(count.shape, dtype=count.dtype, pin_memory=True, device="cpu")
     host.copy_(count, non_blocking=True)
     arrived = torch.cuda.Event()  # type: ignore[no-untyped-call]
@@ -50,7 +51,7 @@ def check_counts(wait: bool = True) -> None:
     """
     while _pending:
         number, arrived, build_error = _pending[0]
-        if arrived is not None and not arrived.query():
+        if not arrived.query():
             if not wait:
                 return
             arrived.synchronize()

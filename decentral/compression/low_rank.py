@@ -10,20 +10,24 @@ Vogels, Karimireddy and Jaggi 2019 (arXiv:1905.13727), Algorithm 1, for one node
 least the smallest r / min(m, n) of all matrices; later ones usually do better, without a guarantee.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any, NamedTuple
+from functools import cached_property, lru_cache, reduce
+from math import prod
+from typing import NamedTuple
 
-import numpy as np
-from torch import Tensor, from_numpy
+import torch
+from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import update_target
-from decentral.compression.compressor import Array, Compressor, Sink, Source
-from decentral.compression.message_checks import read_numbers
+from decentral.compression.compressor import Sink, Source, Space
+from decentral.compression.in_place import InPlaceCompressor
 from decentral.compression.random_key import RandomKey
-from decentral.interface.peer import Block
+from decentral.config import compression as config
+from decentral.interface.peer import Block, Layout
+from decentral.primitives.placement import CPU_PART, cut, split_range
+from decentral.primitives.random_words import draw_uniform
+from decentral.primitives.ranges import count_nonfinite
+from decentral.primitives.weighted_sum import add_product_
 from decentral.seeding import build_generator
 
 
@@ -44,17 +48,25 @@ class TensorSlice(NamedTuple):
     def message_size(self) -> int:
         return self.rank * (self.rows + self.columns) or self.size
 
-    def factors(self, message: Array) -> tuple[Array, Array]:
+    def locate(self, rows: slice) -> slice:
+        """Return where some rows lie in the vector."""
+        return slice(self.start + rows.start * self.columns, self.start + rows.stop * self.columns)
+
+    def view_numbers(self, message: Tensor) -> Tensor:
+        """Return the tensor's part of the message's numbers."""
+        return cut(message, slice(self.message_start, self.message_start + self.message_size))
+
+    def view_factors(self, message: Tensor) -> tuple[Tensor, Tensor]:
         """Return views of P^T `(r, rows)` and Q^T `(r, columns)` in the message's numbers."""
         split = self.message_start + self.rank * self.rows
         return (
-            message[self.message_start : split].reshape(self.rank, self.rows),
-            message[split : self.message_start + self.message_size].reshape(self.rank, self.columns),
+            message[self.message_start : split].view(self.rank, self.rows),
+            message[split : self.message_start + self.message_size].view(self.rank, self.columns),
         )
 
 
 @dataclass(frozen=True)
-class LowRank(Compressor):
+class LowRank(InPlaceCompressor):
     """Low-rank compressor. A message has P^T and Q^T, or the plain numbers, of each tensor in the layout's order.
 
     Args:
@@ -68,106 +80,112 @@ class LowRank(Compressor):
         single_tensor = (Block("", (self.space.size,), 0),)
         return tuple(self._build_slices(self.space.layout or single_tensor))
 
-    def _build_slices(self, layout: Any) -> Iterator[TensorSlice]:
+    def _build_slices(self, layout: Layout) -> Iterator[TensorSlice]:
         message_start = 0
         for block in layout:
             rows = block.shape[0] if block.shape else 1
-            columns = int(np.prod(block.shape[1:], dtype=np.int64))
+            columns = prod(block.shape[1:])
             rank = min(self.rank, rows, columns)
             is_smaller = len(block.shape) > 1 and rank * (rows + columns) < rows * columns
             piece = TensorSlice(block.start, rows, columns, rank if is_smaller else 0, message_start)
             yield piece
             message_start += piece.message_size
 
-    @property
-    def message_bytes(self) -> int:
+    @cached_property
+    def _runs(self) -> list[tuple[TensorSlice, int]]:
+        """The slices, where a small matrix stands for so many of its shape that follow each other."""
+        runs: list[tuple[TensorSlice, int]] = []
+        for piece in self.slices:
+            first, repeats = runs[-1] if runs else (piece, 0)
+            is_alike = piece.rank and (piece.rows, piece.columns) == (first.rows, first.columns)
+            if repeats and is_alike and (repeats + 1) * piece.size <= CPU_PART:
+                runs[-1] = first, repeats + 1
+            else:
+                runs.append((piece, 1))
+        return runs
+
+    def count_bytes(self, size: int) -> int:  # noqa: ARG002
         return sum(piece.message_size for piece in self.slices) * self.space.number_bytes
 
     @property
     def contraction(self) -> float:
         return min((p.rank / min(p.rows, p.columns) for p in self.slices if p.rank), default=1.0)
 
-    def init_memory(self, key: RandomKey) -> Tensor:
+    def init_memory(self, key: RandomKey, device: torch.device | str = "cpu") -> Tensor:
         """Return the random initial Q^T of all matrices, concatenated."""
         size = sum(piece.rank * piece.columns for piece in self.slices)
         drawn = build_generator(key.seed, key.node, f"low rank {key.round}").standard_normal(size)
-        return from_numpy(drawn.astype(self.space.number_type))
+        return torch.from_numpy(drawn).to(self.space.dtype).to(device, non_blocking=True)
 
-    def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:
-        u = source.x - source.reference if source.reference.size else source.x
-        unsendable = int(np.count_nonzero(~np.isfinite(u)))
-        if unsendable:
-            return unsendable
-        initial_factors = (self.init_memory(key) if memory is None else memory).numpy()
-        numbers = out.view(self.space.number_type)
+    def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
+        numbers = self.view_numbers(out)
+        memory = self.init_memory(key, out.device) if source.memory is None else source.memory.to(out.device)
+        spare = _draw_spare(memory.numel(), memory.dtype, memory.device)
+        counts = []
         start = 0
-        for piece in self.slices:
-            part = u[piece.start : piece.start + piece.size]
+        for piece, repeats in self._runs:
             if piece.rank:
-                end = start + piece.rank * piece.columns
-                q = initial_factors[start:end].reshape(piece.rank, piece.columns)
-                _factorize(part.reshape(piece.rows, piece.columns), q, *piece.factors(numbers), key)
-                start = end
+                own = slice(start, start + repeats * piece.rank * piece.columns)
+                q, spare_q = (cut(vector, own).view(repeats, piece.rank, -1) for vector in (memory, spare))
+                counts += _factorize(source, piece, q, spare_q, numbers)
+                start = own.stop
             else:
-                numbers[piece.message_start : piece.message_start + piece.message_size] = part
-        unsendable = int(np.count_nonzero(~np.isfinite(numbers)))
-        if not unsendable and source.target.size:
-            self._decode(numbers, Sink(source.target, source.step, True), key)
-        return unsendable
+                plain = piece.view_numbers(numbers)
+                counts.append(count_nonfinite(plain.copy_(source.load_part(piece.locate(slice(0, piece.rows)), plain))))
+        if source.memory is not None and source.memory is not memory:  # earlier releases stored it in main memory
+            source.memory.copy_(memory)
+        if source.sink is not None:
+            self._decode(numbers, source.sink, key)
+        return reduce(torch.add, counts), count_nonfinite(numbers)
 
-    def _parse(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        return read_numbers(message, self.space)
+    def _parse(self, message: Tensor, key: RandomKey) -> Tensor:  # noqa: ARG002
+        return self.view_numbers(message)
 
-    def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
+    def _decode(self, parts: Tensor, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         for piece in self.slices:
-            target = sink.target[piece.start : piece.start + piece.size]
+            part = piece.locate(slice(0, piece.rows))
             if piece.rank:
-                _multiply(*piece.factors(parts), target, *sink[1:])
+                add_product_(cut(sink.target, part), sink.weight, *piece.view_factors(parts))
             else:
-                numbers = parts[piece.message_start : piece.message_start + piece.message_size]
-                update_target(target, 0, sink.weight, numbers, sink.adding)
+                sink.put_(piece.view_numbers(parts), part)
 
 
-def _factorize(matrix: Array, q: Array, p_out: Array, q_out: Array, key: RandomKey) -> None:
-    """Write the factors of `matrix: (rows, columns)` to `p_out` and `q_out`, and replace Q^T, `q: (r, columns)`."""
-    lengths = _row_norms(q)
-    if not lengths.all():
-        redrawn = (
-            build_generator(key.seed, key.node, f"low rank anew {key.round}").standard_normal(q.size).reshape(q.shape)
-        )
-        q[lengths == 0] = redrawn[lengths == 0]
-        lengths = _row_norms(q)
-    p_out[:] = _orthonormalize((q / lengths[:, None]).astype(q.dtype) @ matrix.T)
-    np.matmul(p_out, matrix, out=q_out)
-    q[:] = q_out
+@lru_cache(maxsize=32)
+def _draw_spare(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the random numbers that stand in for zero columns of all Q."""
+    return draw_uniform(torch.empty(size, dtype=dtype, device=device), 0).sub_(0.5)
 
 
-def _row_norms(rows: Array) -> Array:
-    return np.array([np.linalg.norm(row.astype(np.float64)) for row in rows])
+def _factorize(source: Source, piece: TensorSlice, q: Tensor, spare: Tensor, numbers: Tensor) -> list[Tensor]:
+    """Write the factors of a run of b matrices to the message, and replace their Q^T, `q: (b, r, columns)`.
+
+    Returns:
+        Counts of their elements that are not finite.
+    """
+    repeats = len(q)
+
+    def load(rows: slice, scratch: Tensor) -> Tensor:
+        start = piece.locate(rows).start  # of several matrices, these are all rows
+        return source.load_part(slice(start, start + scratch.numel()), scratch).view(repeats, -1, piece.columns)
+
+    largest = q.abs().amax(2, keepdim=True)
+    directions = torch.where(largest.bool(), q / largest, spare).mT
+    parts = [*split_range(q, piece.rows, repeats * piece.columns)]
+    counts = []
+    products = []
+    for rows, scratch in parts:
+        matrices = load(rows, scratch)
+        counts.append(count_nonfinite(matrices))
+        products.append(torch.bmm(matrices, directions))
+    p = torch.linalg.qr(torch.cat(products, 1)).Q.mT
+    torch.bmm(p[..., rows], matrices, out=q)  # the last part is still loaded
+    for rows, scratch in parts[:-1]:
+        q.baddbmm_(p[..., rows], load(rows, scratch))
+    written = cut(numbers, slice(piece.message_start, piece.message_start + repeats * piece.message_size))
+    torch.cat([p.flatten(1), q.flatten(1)], 1, out=written.view(repeats, -1))
+    return counts
 
 
-def _orthonormalize(rows: Array) -> Array:
-    """Orthonormalize rows by Gram-Schmidt, twice, in float64; dependent rows become zero."""
-    out: Array = rows.astype(np.float64)
-    for i in range(len(out)):
-        for _ in range(2):
-            out[i] -= (out[:i] @ out[i]) @ out[:i]
-            length = np.linalg.norm(out[i])
-            out[i] = out[i] / length if length > 0 else 0.0
-    return out
-
-
-@jit
-def _multiply(p: Any, q: Any, target: Any, weight: Any, adding: Any) -> None:
-    """Compute `target += weight * P Q^T`, or `<- P Q^T`, for a flat target; products are added column by column."""
-    rank, columns = q.shape
-    row = np.empty(columns, p.dtype)
-    for i in range(p.shape[1]):
-        factor = p[0, i]
-        for j in range(columns):
-            row[j] = factor * q[0, j]
-        for k in range(1, rank):
-            factor = p[k, i]
-            for j in range(columns):
-                row[j] += factor * q[k, j]
-        update_target(target, i * columns, weight, row, adding)
+def build_low_rank(space: Space, section: config.LowRank) -> LowRank:
+    """Build `low-rank`."""
+    return LowRank(space, section.rank)

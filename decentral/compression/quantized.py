@@ -1,276 +1,193 @@
-"""Quantization: integers of a few bits, rounded at random, in units of a norm: QSGD, and int8 in blocks.
+"""Compressors that are the block quantizer of `primitives/quantizer.py`: QSGD, int8 and sign.
 
-With s = 2^(bits - 1) - 1 levels, and N the norm of x or of each block of x:
+QSGD (Alistarh et al. 2017, arXiv:1610.02132), with s levels besides 0, and N the norm of x or of each block of x:
 
     l_i = floor(s x_i / N + r_i), r_i uniform in [0, 1);    C(x)_i = (N / s) l_i
 
 C is unbiased, since E l_i = s x_i / N. A number's variance is at most (N / s)^2 / 4 and at most |x_i| N / s, and N
-is at most |x|_2, so omega = min(d / 4s^2, sqrt(d) / s) for blocks of d numbers. Divided by 1 + omega, C is contractive
-with delta = 1 / (1 + omega), as in CHOCO (Koloskova et al. 2019, arXiv:1902.00340, section 3.5).
+is at most |x|_2, so omega = min(d / 4s^2, sqrt(d) / s) for blocks of d numbers. Divided by any tau >= 1 + omega, C is
+contractive with delta = 1 / tau, as in CHOCO (Koloskova et al. 2019, arXiv:1902.00340, section 3.5). The paper has the
+2-norm; int8 the maximum norm, and so has LEAD (arXiv:2007.00232), with 2 bits and blocks of 512. Rounding has a
+resolution of 2^-16. Norms too small to divide by, about 2^-120 in float32, are sent as 0.
 
-QSGD (Alistarh et al. 2017, arXiv:1610.02132) has the 2-norm; LEAD (arXiv:2007.00232) the maximum norm, 2 bits and
-blocks of 512. Rounding has a resolution of 2^-16. Norms too small to divide by, about 2^-120 in float32, are sent as 0.
+Sign compression (Seide et al. 2014; as a contraction, Karimireddy et al. 2019, arXiv:1901.09847):
+
+    C(x) = (|x|_1 / d) sign(x)
+
+delta = |x|_1^2 / (d |x|_2^2), which is at least 1/d, and 2/pi for normally distributed numbers. The sign of a zero is
+its sign bit, +1 or -1, at the sender too. With 0, as from torch.sign, nodes' copies would differ.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any, Literal, NamedTuple
+from functools import cached_property, reduce
+from math import sqrt
+from typing import Literal, NamedTuple
 
-import numpy as np
+import torch
 from torch import Tensor
 
-from decentral.compiled import jit, subroutine
-from decentral.compression.compiled_passes import infinity_key, load_difference
-from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
-from decentral.compression.gpu_dispatch import GPUKernels
-from decentral.compression.message_checks import check_padding, read_scales
-from decentral.compression.qsgd import compute_norms, compute_omega
-from decentral.compression.random_key import RandomKey, halves, random_bits_16
-from decentral.interface.fused_loops import CHUNK, view_as_bits, view_as_float
+from decentral.compression.compressor import Flaws, Sink, Source, Space, align
+from decentral.compression.in_place import InPlaceCompressor, find_padding_flaws
+from decentral.compression.random_key import RandomKey
+from decentral.config import compression as config
+from decentral.errors import ConfigError
+from decentral.primitives.bits import count_packed_bytes, unpack_bits
+from decentral.primitives.quantizer import SIGNS, Blocks, Quantizer, dequantize_, quantize_
+from decentral.primitives.ranges import count_invalid_scales, count_outside
+
+_DEFAULT_BITS = config.QSGD.model_fields["bits"].default
 
 
 class Parts(NamedTuple):
-    codes: Array  # (ceil(d bits / 8),) bytes
-    scales: Array  # N of each block
+    codes: Tensor  # uint8
+    scales: Tensor  # N of each block
 
 
 @dataclass(frozen=True)
-class Quantizer(Compressor):
-    """QSGD with 2, 4 or 8 bits. A message has the levels, signed integers lowest bits first, and then each N.
+class Quantized(InPlaceCompressor):
+    """A message has the packed codes, and then each block's norm."""
+
+    quantizer: Quantizer
+    blocks: Blocks
+
+    @property
+    def block_lengths(self) -> tuple[int, ...]:
+        if isinstance(self.blocks, tuple):
+            return self.blocks
+        return tuple(min(self.blocks, self.space.size - start) for start in range(0, self.space.size, self.blocks))
+
+    @property
+    def _longest_block(self) -> int:
+        return self.blocks if isinstance(self.blocks, int) else max(self.blocks)
+
+    @cached_property
+    def _block_count(self) -> int:
+        return -(-self.space.size // self.blocks) if isinstance(self.blocks, int) else len(self.blocks)
+
+    @cached_property
+    def _code_bytes(self) -> int:
+        return count_packed_bytes(self.space.size, self.quantizer.bits)
+
+    @property
+    def _units(self) -> tuple[float, ...] | None:
+        """The value of one level as a multiple of N, for all blocks or for each; None for the quantizer's own."""
+        return None
+
+    def count_bytes(self, size: int) -> int:  # noqa: ARG002
+        return self._code_bytes + self._block_count * self.space.number_bytes
+
+    def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
+        codes = out[: self._code_bytes]
+        scales = source.x.new_empty(self._block_count)
+        target, step = source.sink or (None, None)
+        feedback = (source.reference, target, step or 0.0, self._units)
+        unsendable = quantize_(source.x, self.quantizer, self.blocks, codes, scales, key.node_stream, *feedback)
+        out[self._code_bytes :].copy_(scales.view(torch.uint8))
+        return [unsendable]
+
+    def _parse(self, message: Tensor, key: RandomKey) -> Parts:  # noqa: ARG002
+        return Parts(message[: self._code_bytes], align(message[self._code_bytes :]).view(self.space.dtype))
+
+    def _find_flaws(self, parts: Parts, key: RandomKey) -> Flaws:  # noqa: ARG002
+        padding = find_padding_flaws(parts.codes, self.space.size * self.quantizer.bits, "code")
+        return {**padding, "a scale that is negative or not finite": count_invalid_scales(parts.scales)}
+
+    def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
+        dequantize_(sink.target, self.quantizer, self.blocks, *parts, sink.weight, self._units)
+
+
+@dataclass(frozen=True)
+class Sign(Quantized):
+    """Sign compressor."""
+
+    @property
+    def contraction(self) -> float:
+        return 1.0 / self._longest_block
+
+
+@dataclass(frozen=True)
+class QSGD(Quantized):
+    """QSGD, or int8.
 
     Args:
-        bits: bits of a level, 2, 4 or 8.
-        norm: l2, or inf for the maximum.
-        block: numbers that share a norm, a multiple of 4; 0 for the whole vector.
-        unbiased: True if C is unbiased; False divides it by 1 + omega, which makes it contractive.
-        stochastic: True to round at random; rounding to the nearest is not unbiased.
+        divisor: 1 for an unbiased C; otherwise 1 + omega, or the published 1 + min(d / s^2, sqrt(d) / s) of each block.
     """
 
-    bits: Literal[2, 4, 8] = 4
-    norm: Literal["l2", "inf"] = "l2"
-    block: int = 0
-    unbiased: bool = True
-    stochastic: bool = True
-
-    @property
-    def levels(self) -> int:
-        """s, the number of positive levels."""
-        return (1 << (self.bits - 1)) - 1
-
-    @property
-    def _block_size(self) -> int:
-        return min(self.block or self.space.size, self.space.size)
+    divisor: Literal["1", "1 + omega", "published"] = "1"
 
     @property
     def _omega(self) -> float:
-        return compute_omega(self._block_size, self.levels)
+        """It also bounds the error of rounding to the nearest level."""
+        levels = self.quantizer.highest
+        return min(self._longest_block / (4 * levels**2), sqrt(self._longest_block) / levels)
 
-    @property
-    def _block_count(self) -> int:
-        return -(-self.space.size // self._block_size)
-
-    @cached_property
-    def _ends(self) -> Array:
-        """The index after each block's last number."""
-        return np.minimum(self._block_size * np.arange(1, self._block_count + 1), self.space.size)
-
-    @property
-    def _code_bytes(self) -> int:
-        return -(-self.space.size * self.bits // 8)
-
-    @property
-    def message_bytes(self) -> int:
-        return self._code_bytes + self._block_count * self.space.number_bytes
+    def _compute_divisor(self, length: int) -> float:
+        levels = self.quantizer.highest
+        if self.divisor == "published":
+            return 1 + min(length / levels**2, sqrt(length) / levels)
+        return 1.0 if self.divisor == "1" else 1 + self._omega
 
     @property
     def variance(self) -> float | None:
-        return self._omega if self.unbiased and self.stochastic else None
+        return self._omega if self.divisor == "1" and self.quantizer.rounding == "random" else None
 
     @property
     def contraction(self) -> float | None:
-        if not self.unbiased and self.stochastic:
-            return 1 / (1 + self._omega)
+        if self.divisor != "1":
+            return 1 / self._compute_divisor(self._longest_block)
         return 1 - self._omega if self._omega < 1 else None
 
     @cached_property
-    def _unit(self) -> Any:
-        """Value of one level, as a multiple of N."""
-        divisor = 1.0 if self.unbiased else 1 + self._omega
-        return self.space.number_type(1 / (self.levels * divisor))
+    def _units(self) -> tuple[float, ...]:
+        lengths = self.block_lengths if self.divisor == "published" else (self._longest_block,)
+        return tuple(1 / (self.quantizer.highest * self._compute_divisor(length)) for length in lengths)
 
-    @property
-    def has_kernels(self) -> bool:
-        return self.bits == 8 and self.norm == "inf"
+    def _find_flaws(self, parts: Parts, key: RandomKey) -> Flaws:
+        beyond = self._count_beyond(parts.codes)
+        return {**super()._find_flaws(parts, key), f"a level beyond ±{self.quantizer.highest:g}": beyond}
 
-    def load_kernels(self) -> GPUKernels:
-        if not self.has_kernels:
-            return super().load_kernels()
-        from decentral.compression.kernels.quantized import QuantizedKernels
-
-        return QuantizedKernels(self.space.size, self._block_size, float(self._unit), self.stochastic)
-
-    def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        scales = np.zeros(self._block_count, self.space.number_type)
-        limit = infinity_key(self.space.number_type)
-        if self.norm == "l2":
-            unsendable = compute_norms(source.x, source.reference, self._ends, False, scales, limit)
-            unsendable = unsendable or np.count_nonzero(~np.isfinite(scales))
-            if unsendable:
-                return int(unsendable)
-        stream = halves(key.node_stream)
-        parameters = (self.levels, self.bits, self._block_size, self.norm == "inf", self.stochastic)
-        unsendable = _encode(*source, scales, out[: self._code_bytes], limit, self._unit, *parameters, *stream)
-        out[self._code_bytes :] = scales.view(np.uint8)
-        return int(unsendable)
-
-    def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
-        codes = message[: self._code_bytes]
-        check_padding(codes, self.space.size * self.bits, "level")
-        if _has_lowest(codes, self.bits):
-            raise MalformedMessageError(f"found the level {-self.levels - 1}; required: at least {-self.levels}")
-        return Parts(codes, read_scales(message[self._code_bytes :], self.space))
-
-    def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
-        _decode(*parts, self._unit, self.bits, self._block_size, *sink)
+    def _count_beyond(self, codes: Tensor) -> Tensor:
+        """Count the codes that stand for no level."""
+        bits = self.quantizer.bits
+        levels = int(self.quantizer.highest)
+        if not self.quantizer.is_signed:
+            return count_outside(unpack_bits(codes, bits, self.space.size), 0, 2 * levels)
+        if bits == 8:
+            return count_outside(codes.view(torch.int8), -levels, levels)
+        # The one such code is -2^(bits - 1), which becomes 0 if its highest bit is flipped.
+        shifts = range(0, 8, bits)
+        flipped = codes ^ sum((levels + 1) << shift for shift in shifts)
+        return reduce(torch.add, [count_outside(flipped, 1, 255, (2 * levels + 1) << shift) for shift in shifts])
 
 
-@jit
-def _encode(
-    x: Any,
-    reference: Any,
-    target: Any,
-    step: Any,
-    scales: Any,
-    codes: Any,
-    limit: Any,
-    unit: Any,
-    levels: Any,
-    bits: Any,
-    span: Any,
-    by_maximum: Any,
-    stochastic: Any,
-    low: Any,
-    high: Any,
-) -> Any:
-    u = np.empty(CHUNK, x.dtype)
-    ints = np.empty(CHUNK + 3, np.int32)
-    unsendable = 0
-    for block in range(scales.size):
-        begin = block * span
-        end = min((block + 1) * span, x.size)
-        if by_maximum:
-            largest = limit.dtype.type(0)  # the key of the block's largest magnitude
-            for start in range(begin, end, CHUNK):
-                size = min(CHUNK, end - start)
-                unsendable += load_difference(u[:size], x, reference, start, limit)
-                for i in range(size):
-                    largest = max(largest, view_as_bits(abs(u[i])))
-            scales[block] = view_as_float(largest)
-        inverse = _invert_scale(scales, block, levels)
-        worth = unit * scales[block]
-        for start in range(begin, end, CHUNK):
-            size = min(CHUNK, end - start)
-            if not (by_maximum and end - begin <= CHUNK):
-                load_difference(u[:size], x, reference, start, limit)
-            if stochastic:
-                for i in range(size):  # in a loop without float64, twice as many are drawn at a time
-                    ints[i] = random_bits_16(low, high, np.uint32(start + i))
-                for i in range(size):
-                    ints[i] = _round_at_random(u[i] * inverse, ints[i])
-            else:
-                for i in range(size):
-                    ints[i] = np.int32(np.rint(u[i] * inverse))
-            pack(codes[start * bits >> 3 :], ints, size, bits)
-            if target.size:
-                for i in range(size):
-                    target[np.uintp(start + i)] += step * (x.dtype.type(ints[i]) * worth)
-    return unsendable
+def build_sign(space: Space, section: config.Sign) -> Sign:
+    """Build `sign`."""
+    return Sign(space, SIGNS, space.tensor_sizes if section.norms == "tensor" else space.size)
 
 
-@subroutine
-def _invert_scale(scales: Any, block: Any, levels: Any) -> Any:
-    """Return s / N, slightly reduced so that no level exceeds s. If that would overflow, return 0 and set N to 0."""
-    number = scales.dtype.type
-    scale = scales[block]
-    if scale * number(2.0**120 if scales.itemsize == 4 else 2.0**1000) < 1:
-        scales[block] = 0
-        return number(0)
-    return number(levels) / scale * number(1 - 2.0**-22)
+def build_int8(space: Space, section: config.Int8) -> QSGD:
+    """Build `int8`."""
+    quantizer = Quantizer(8, 127, "largest", "nearest" if section.rounding == "nearest" else "random", is_signed=True)
+    return QSGD(space, quantizer, min(section.block, space.size))
 
 
-@subroutine
-def _round_at_random(value: Any, noise: Any) -> Any:
-    """Compute floor(t + r) as the integer part of t + (128 + r), where float32 leaves 16 bits for r: the noise."""
-    raised = view_as_float(np.uint32(np.uint32(0x43000000) | noise))
-    return np.int32(value + raised) - np.int32(128)
+def build_qsgd(space: Space, section: config.QSGD) -> QSGD:
+    """Build `qsgd`.
 
-
-@subroutine
-def pack(codes: Any, ints: Any, size: Any, bits: Any) -> None:
-    """Pack `size` signed integers of 2, 4 or 8 bits, lowest bits first; `ints` must have room for three more."""
-    ints[size] = ints[size + 1] = ints[size + 2] = 0  # they pad the last byte
-    mask = np.uint8((1 << bits) - 1)
-    nbytes = (size * bits + 7) >> 3
-    if bits == 8:
-        for i in range(nbytes):
-            codes[i] = np.uint8(ints[i])
-    elif bits == 4:
-        for i in range(nbytes):
-            codes[i] = (np.uint8(ints[2 * i]) & mask) | (np.uint8(ints[2 * i + 1]) << np.uint8(4))
-    else:
-        for i in range(nbytes):
-            low = (np.uint8(ints[4 * i]) & mask) | ((np.uint8(ints[4 * i + 1]) & mask) << np.uint8(2))
-            high = (np.uint8(ints[4 * i + 2]) & mask) | ((np.uint8(ints[4 * i + 3]) & mask) << np.uint8(2))
-            codes[i] = low | (high << np.uint8(4))
-
-
-@subroutine
-def unpack(ints: Any, codes: Any, size: Any, bits: Any) -> None:
-    """Unpack `size` integers that `pack` packed, and the padding of their last byte."""
-    nbytes = (size * bits + 7) >> 3
-    if bits == 8:
-        for i in range(nbytes):
-            ints[i] = np.int8(codes[i])
-    elif bits == 4:
-        for i in range(nbytes):
-            ints[2 * i] = np.int8(codes[i] << np.uint8(4)) >> np.int8(4)
-            ints[2 * i + 1] = np.int8(codes[i]) >> np.int8(4)
-    else:
-        for i in range(nbytes):
-            for j in range(4):
-                ints[4 * i + j] = np.int8(codes[i] << np.uint8(6 - 2 * j)) >> np.int8(6)
-
-
-@jit
-def _has_lowest(codes: Any, bits: Any) -> Any:
-    """True if some integer is -2^(bits - 1), which is not a level."""
-    found = np.uint8(0)
-    if bits == 8:
-        for i in range(codes.size):
-            found |= np.uint8(codes[i] == np.uint8(0x80))
-    elif bits == 4:
-        for i in range(codes.size):
-            found |= np.uint8((codes[i] & np.uint8(0xF0)) == np.uint8(0x80))
-            found |= np.uint8((codes[i] & np.uint8(0x0F)) == np.uint8(0x08))
-    else:
-        for i in range(codes.size):
-            found |= np.uint8(codes[i] & ~(codes[i] << np.uint8(1)) & np.uint8(0xAA))
-    return found != 0
-
-
-@jit
-def _decode(codes: Any, scales: Any, unit: Any, bits: Any, span: Any, target: Any, weight: Any, adding: Any) -> None:
-    ints = np.empty(CHUNK, np.int8)
-    number = scales.dtype.type
-    for block in range(scales.size):
-        end = min((block + 1) * span, target.size)
-        worth = unit * scales[block]
-        for start in range(block * span, end, CHUNK):
-            size = min(CHUNK, end - start)
-            unpack(ints, codes[start * bits >> 3 :], size, bits)
-            if adding:
-                for i in range(size):
-                    target[np.uintp(start + i)] += weight * (number(ints[i]) * worth)
-            else:
-                for i in range(size):
-                    target[np.uintp(start + i)] = number(ints[i]) * worth
+    Raises:
+        ConfigError: options that exclude each other.
+    """
+    if section.levels is not None and section.bits != _DEFAULT_BITS:
+        raise ConfigError(f"found both bits {section.bits} and levels {section.levels}; give one of them", section.path)
+    if section.per == "tensor" and section.block:
+        raise ConfigError(f"found both per: tensor and block {section.block}; give one of them", section.path)
+    levels = section.levels or (1 << (section.bits - 1)) - 1
+    # These options reproduce published programs, with their divisor. Checkpoints hold both forms of codes.
+    is_published = section.levels is not None or section.per == "tensor"
+    scale: Literal["l2", "largest"] = "l2" if section.norm == "l2" else "largest"
+    quantizer = Quantizer((2 * levels).bit_length(), levels, scale, "random", is_signed=not is_published)
+    blocks = space.tensor_sizes if section.per == "tensor" else min(section.block or space.size, space.size)
+    if section.unbiased:
+        return QSGD(space, quantizer, blocks)
+    return QSGD(space, quantizer, blocks, "published" if is_published else "1 + omega")

@@ -2,22 +2,25 @@
 
 delta = k / d; multiplied by d / k, C is unbiased with omega = d / k - 1. If nodes share the stream, all choose the same
 numbers in a round, and C is linear. Either way a message has 64 bits from which the indices follow.
-One number is drawn from each of k stretches of nearly equal size, from a random offset on. Each number has probability
-k / d, on which alone delta and omega depend, and the indices need no sorting. With several parts, each has draws of
-its own, and delta and omega are those of the part of which the smallest share is sent.
+Each number has probability k / d, on which alone delta and omega depend. With several parts, each has draws of its own,
+and delta and omega are those of the part of which the smallest share is sent.
 """
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
-import numpy as np
+import torch
+from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compressor import Array, MalformedMessageError, Source, Space
-from decentral.compression.random_key import RandomKey, halves, random_bits, split_stream
-from decentral.compression.sparse import Part, Selector
-from decentral.compression.top_k_selection import Selection
+from decentral.compression.compressor import Flaws, Source, Space, align
+from decentral.compression.in_place import find_round_flaws
+from decentral.compression.random_key import RandomKey
+from decentral.compression.sparse import Selection, Selector, Sparsifier, build_sparsifier, list_parts
+from decentral.config import compression as config
+from decentral.primitives.placement import spread, upload
+from decentral.primitives.random_words import place_stream
+from decentral.primitives.ranges import count_nonfinite
+from decentral.primitives.selection import Part, draw_indices
 
 
 @dataclass(frozen=True)
@@ -44,81 +47,38 @@ class RandomK(Selector):
     def probability(self) -> float:
         return min(part.k / part.size for part in self.parts)
 
-    @cached_property
-    def inverse_probabilities(self) -> Array:
-        each = np.array([1 / (part.k / part.size) for part in self.parts])
-        return each if len(each) == 1 else np.repeat(each, [part.k for part in self.parts])
-
     @property
     def shared(self) -> bool:
         return self.is_shared
 
-    def _stream(self, key: RandomKey) -> int:
-        return key.shared_stream if self.is_shared else key.node_stream
+    def divide_by_probabilities(self, values: Tensor) -> Tensor:
+        inverses = upload(tuple(1 / (part.k / part.size) for part in self.parts), values.dtype, values.device)
+        return values * spread(inverses, tuple(part.k for part in self.parts))
+
+    def _place_stream(self, key: RandomKey, device: torch.device) -> Tensor:
+        return place_stream(key.shared_stream if self.is_shared else key.node_stream, device)
+
+    def draw(self, stream: Tensor) -> Tensor:
+        """Return the indices that follow from a stream `(1,)`."""
+        return draw_indices(stream, self.parts)
 
     def select(self, source: Source, key: RandomKey) -> Selection:
-        indices = self._draw_indices(self._stream(key))
-        values = np.empty(self.count, self.space.number_type)
-        return Selection(indices, values, int(_pick(source.x, source.reference, indices, values)))
+        indices = self.draw(self._place_stream(key, source.x.device))
+        nonfinite = count_nonfinite(source.x)
+        values = source.x.index_select(0, indices)
+        if source.reference is not None:
+            values -= source.reference.index_select(0, indices)
+        return Selection(indices, values, nonfinite)
 
-    def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
-        out[:] = np.array([self._stream(key)], np.uint64).view(np.uint8)
+    def write(self, indices: Tensor, key: RandomKey) -> Tensor:
+        return self._place_stream(key, indices.device).view(torch.uint8)
 
-    def read(self, message: Array, key: RandomKey) -> Array:
-        stream = int.from_bytes(message.tobytes(), "little")
-        if self.is_shared:
-            check_stream(stream, key)
-        return self._draw_indices(stream)
-
-    def _draw_indices(self, stream: int) -> Array:
-        drawn = [
-            draw_indices(part.size, part.k, stream if number == 0 else split_stream(stream, number))
-            + np.uint32(part.start)
-            for number, part in enumerate(self.parts)
-        ]
-        return drawn[0] if len(drawn) == 1 else np.concatenate(drawn)
+    def read(self, packed: Tensor, key: RandomKey) -> tuple[Tensor, Flaws]:
+        stream = align(packed).view(torch.int64)
+        return self.draw(stream), find_round_flaws(stream, key) if self.is_shared else {}
 
 
-def draw_indices(size: int, k: int, stream: int) -> Array:
-    """Draw k distinct indices below `size`, `(k,)` uint32, each with probability k / size, from a 64-bit stream."""
-    indices = np.empty(k, np.uint32)
-    _draw(indices, size, *halves(stream))
-    return indices
-
-
-def check_stream(found: int, key: RandomKey) -> None:
-    """Check that a message belongs to the key's round and seed.
-
-    Raises:
-        MalformedMessageError: the message's stream is not the key's shared one.
-    """
-    if found != key.shared_stream:
-        raise MalformedMessageError(
-            f"found a message of another round or seed ({found:016x}); required: {key.shared_stream:016x}"
-        )
-
-
-@jit
-def _draw(indices: Any, size: Any, low: Any, high: Any) -> None:
-    count = indices.size
-    offset = np.int64(np.uint64(random_bits(low, high, np.uint32(0xFFFFFFFF))) * np.uint64(size) >> np.uint64(32))
-    for i in range(count):
-        begin = i * size // count
-        stretch = (i + 1) * size // count - begin
-        place = begin + np.int64(np.uint64(random_bits(low, high, np.uint32(i))) * np.uint64(stretch) >> np.uint64(32))
-        index = place + offset
-        indices[i] = index - size if index >= size else index
-
-
-@jit
-def _pick(x: Any, reference: Any, indices: Any, values: Any) -> Any:
-    """Copy the numbers at the indices to `values`, and return how many numbers are not finite."""
-    unsendable = 0
-    for i in range(x.size):
-        unsendable += not np.isfinite(x[i])
-    beyond = 0
-    for i in range(indices.size):
-        place = indices[i]
-        values[i] = x[place] - reference[place] if reference.size else x[place]
-        beyond += not np.isfinite(values[i])
-    return unsendable or beyond
+def build_random_k(space: Space, section: config.RandomK) -> Sparsifier:
+    """Build `random-k`."""
+    parts = list_parts(space, section)
+    return build_sparsifier(space, RandomK(space, parts, section.shared), section, parts)

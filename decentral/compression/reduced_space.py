@@ -3,9 +3,10 @@
 A compressor's behavior depends on the share of a vector that it keeps (delta, its contraction), not on the vector's
 size. The search therefore uses at most 1000 numbers (400 on large graphs) and
 
-    top-k, threshold, random-k, sketch    the same share of the numbers, even if k is given; if each parameter tensor is
+    top-k, threshold, random-k            the same share of the numbers, even if k is given; if each parameter tensor is
                                           compressed by itself, that of the tensor of which least is sent
-    block-top-k                           the same blocks; if they are larger than that, top-k of the same share
+    sketch                                shared random-k, which also projects all nodes onto the same random directions
+    block-top-k                           whole blocks of the same size; if they are larger, top-k of the same share
     low-rank                              a square matrix of rank 1, with the share of the matrix that keeps least: for
                                           normal numbers, r singular values hold about r (1/sqrt(m) + 1/sqrt(n))^2
     the others                            the same options, on one tensor
@@ -24,8 +25,8 @@ import torch
 from decentral.compression import build_compressor
 from decentral.compression.compressor import Compressor, Space
 from decentral.compression.low_rank import LowRank
+from decentral.compression.quantized import Sign
 from decentral.compression.random_k import RandomK
-from decentral.compression.sign import Sign
 from decentral.compression.sparse import Sparsifier
 from decentral.compression.top_k import TopK
 from decentral.config import compression as config
@@ -68,7 +69,9 @@ def reduce_compression(section: Any, space: Space, numbers: int = REDUCED_SIZE) 
         section = section.model_copy(update={"values": config.NoCompression(name="none")})
     smaller = _reduce_sparsifier(section, compressor, size) if isinstance(compressor, Sparsifier) else section
     if isinstance(section, config.Sketch):
-        smaller = section.model_copy(update={"fraction": (_count_selected(share, size) + 0.5) / size})
+        smaller = config.RandomK(name="random-k", k=_count_selected(share, size))
+    if isinstance(smaller, config.BlockTopK):
+        size -= size % smaller.block
     reduced_space = Space(size, _float_dtype(space))
     scale = share / estimate_contraction(build_compressor(smaller, reduced_space))
     return ReducedCompression(smaller, reduced_space, _round_scale(scale))

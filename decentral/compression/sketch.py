@@ -9,23 +9,30 @@ multiplied by n_b, C is unbiased with omega = ceil(d / m) - 1. It is a count ske
 2002) of one row, with numbers assigned to the sums in turn.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import NamedTuple
 
-import numpy as np
+import torch
 from torch import Tensor
 
-from decentral.compiled import jit, subroutine
-from decentral.compression.compiled_passes import flip_32_signs, infinity_key, load_difference, update_target
-from decentral.compression.compressor import Array, Compressor, Sink, Source
-from decentral.compression.message_checks import read_numbers
-from decentral.compression.random_k import check_stream
-from decentral.compression.random_key import RandomKey, halves, random_bits
-from decentral.interface.fused_loops import CHUNK
+from decentral.compression.compressor import Flaws, Sink, Source, Space, align
+from decentral.compression.in_place import InPlaceCompressor, find_round_flaws
+from decentral.compression.random_key import RandomKey
+from decentral.config import compression as config
+from decentral.primitives.placement import cut
+from decentral.primitives.random_words import draw_bits_, place_stream
+from decentral.primitives.ranges import count_nonfinite
+from decentral.primitives.signs import add_signed_, sum_signed_
+
+
+class Parts(NamedTuple):
+    sums: Tensor  # (m,)
+    stream: Tensor  # (1,) int64
 
 
 @dataclass(frozen=True)
-class Sketch(Compressor):
+class Sketch(InPlaceCompressor):
     """Sketching compressor. A message has the sums, and the shared stream to refuse messages of other rounds.
 
     Args:
@@ -36,21 +43,21 @@ class Sketch(Compressor):
     sums: int
     unbiased: bool = False
 
-    @property
-    def message_bytes(self) -> int:
-        return self.sums * self.space.number_bytes + 8
+    def count_bytes(self, size: int) -> int:  # noqa: ARG002
+        return self.summed_bytes + 8
 
     @property
-    def _max_terms(self) -> int:
+    def _rows(self) -> int:
+        """The most terms of a sum. The vector is cut into rows of m numbers."""
         return -(-self.space.size // self.sums)
 
     @property
     def contraction(self) -> float | None:
-        return None if self.unbiased else 1 / self._max_terms
+        return None if self.unbiased else 1 / self._rows
 
     @property
     def variance(self) -> float | None:
-        return self._max_terms - 1 if self.unbiased else None
+        return self._rows - 1 if self.unbiased else None
 
     @property
     def is_linear(self) -> bool:
@@ -58,67 +65,38 @@ class Sketch(Compressor):
 
     @property
     def summed_bytes(self) -> int:
-        return self.message_bytes - 8
+        return self.sums * self.space.number_bytes
 
-    def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        sums = out[:-8].view(self.space.number_type)
-        stream = halves(key.shared_stream)
-        sums[:] = 0
-        unsendable = int(_encode_sums(source.x, source.reference, sums, infinity_key(self.space.number_type), *stream))
+    def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
+        sums = self.view_numbers(out)
+        signs = self._draw_signs(key, out.device)
+        nonfinite = sum_signed_(sums, signs, source.x, source.reference)
         if not self.unbiased:
-            sums /= -(-(self.space.size - np.arange(self.sums)) // self.sums).astype(self.space.number_type)
-        unsendable = unsendable or int(np.count_nonzero(~np.isfinite(sums)))
-        out[-8:] = np.array([key.shared_stream], np.uint64).view(np.uint8)
-        if not unsendable and source.target.size:
-            _decode_sums(sums, source.target, source.step, True, *stream)
-        return unsendable
+            last_row = self.space.size - (self._rows - 1) * self.sums
+            cut(sums, slice(0, last_row)).div_(self._rows)
+            if last_row < self.sums:
+                sums[last_row:].div_(self._rows - 1)
+        stream = place_stream(key.shared_stream, out.device)
+        out[-8:].copy_(stream.view(torch.uint8))
+        if source.sink is not None:
+            add_signed_(*source.sink, signs, sums)
+        return nonfinite, count_nonfinite(sums)
 
-    def _parse(self, message: Array, key: RandomKey) -> Array:
-        check_stream(int.from_bytes(message[-8:].tobytes(), "little"), key)
-        return read_numbers(message[:-8], self.space, "sums")
+    def _parse(self, message: Tensor, key: RandomKey) -> Parts:  # noqa: ARG002
+        return Parts(self.view_numbers(message), align(message[-8:]).view(torch.int64))
 
-    def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:
-        _decode_sums(parts, *sink, *halves(key.shared_stream))
+    def _find_flaws(self, parts: Parts, key: RandomKey) -> Flaws:
+        return {**find_round_flaws(parts.stream, key), "sums that are not finite": count_nonfinite(parts.sums)}
 
+    def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:
+        add_signed_(*sink, self._draw_signs(key, sink.target.device), parts.sums)
 
-@jit
-def _encode_sums(x: Any, reference: Any, sums: Any, limit: Any, low: Any, high: Any) -> Any:
-    u = np.empty(CHUNK, x.dtype)
-    unsendable = 0
-    word = np.int64(0)  # for a bare 0, `_flip_signs` would be compiled once more
-    for first in range(0, x.size, sums.size):
-        row = min(sums.size, x.size - first)
-        for start in range(0, row, CHUNK):
-            size = min(CHUNK, row - start)
-            unsendable += load_difference(u[:size], x, reference, first + start, limit)
-            word = _flip_signs(u, size, low, high, word)
-            for i in range(size):
-                sums[np.uintp(start + i)] += u[i]
-    return unsendable
+    def _draw_signs(self, key: RandomKey, device: torch.device) -> Tensor:
+        """Return the packed signs of each row, which begins a new random word of 32 bits."""
+        words = torch.empty(self._rows * -(-self.sums // 32), dtype=torch.int32, device=device)
+        return draw_bits_(words, 32, key.shared_stream).view(torch.uint8).view(self._rows, -1)
 
 
-@jit
-def _decode_sums(sums: Any, target: Any, weight: Any, adding: Any, low: Any, high: Any) -> None:
-    u = np.empty(CHUNK, sums.dtype)
-    word = np.int64(0)
-    for first in range(0, target.size, sums.size):
-        row = min(sums.size, target.size - first)
-        for start in range(0, row, CHUNK):
-            size = min(CHUNK, row - start)
-            for i in range(size):
-                u[i] = sums[np.uintp(start + i)]
-            word = _flip_signs(u, size, low, high, word)
-            update_target(target, first + start, weight, u[:size], adding)
-
-
-@subroutine
-def _flip_signs(values: Any, size: Any, low: Any, high: Any, word: Any) -> Any:
-    """Flip the signs of the first `size` of `values: (CHUNK,)` by the stream's bits, from its 32-bit number `word` on.
-
-    Returns:
-        The index of the stream's next number.
-    """
-    for begin in range(0, size, 32):
-        flip_32_signs(values, begin, random_bits(low, high, np.uint32(word)))
-        word += 1
-    return word
+def build_sketch(space: Space, section: config.Sketch) -> Sketch:
+    """Build `sketch`."""
+    return Sketch(space, max(1, int(space.size * section.fraction)), section.unbiased)

@@ -7,25 +7,31 @@ the factors 1 + omega, since the error of the values is orthogonal to what is le
 """
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, NamedTuple, Protocol
 
-import numpy as np
+import torch
 from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compressor import Array, Compressor, Sink, Source
-from decentral.compression.gpu_dispatch import GPUKernels
+from decentral.compression.building import build_compressor
+from decentral.compression.compressor import Compressor, Flaws, Sink, Source, Space
+from decentral.compression.in_place import InPlaceCompressor
 from decentral.compression.random_key import RandomKey
-from decentral.compression.top_k_selection import Selection
+from decentral.config import compression as config
+from decentral.errors import ConfigError
+from decentral.interface.peer import Block
+from decentral.primitives.selection import Part
+from decentral.primitives.weighted_sum import add_at_
+
+_Counted = config.TopK | config.Threshold | config.RandomK
 
 
-class Part(NamedTuple):
-    """A part of the vector, the whole or one parameter tensor, and how many of its numbers are sent."""
-
-    start: int
-    size: int
-    k: int
+class Selection(NamedTuple):
+    indices: Tensor  # (k,) int64, distinct
+    values: Tensor  # (k,), of x - reference
+    nonfinite: Tensor  # (1,), how many numbers are not finite; unless it is 0, the values are undefined
 
 
 class Selector(Protocol):
@@ -52,46 +58,34 @@ class Selector(Protocol):
         return None
 
     @property
-    def inverse_probabilities(self) -> Array:
-        """One by the probability of each chosen number, `(k,)`, or `(1,)` if it is the same for all."""
-        return np.ones(1)
-
-    @property
     def shared(self) -> bool:
         """True if all nodes choose the same numbers in a round."""
         return False
 
-    def load_kernels(self, values: GPUKernels, value_bytes: int) -> GPUKernels:  # noqa: ARG002
-        """Return the GPU kernels, given those for the values."""
-        raise ValueError(f"found vectors on a GPU; {type(self).__name__} has no kernels for them")
-
-    @property
-    def has_kernels(self) -> bool:
-        return False
+    def divide_by_probabilities(self, values: Tensor) -> Tensor:
+        """Return each of the chosen `values: (k,)` divided by the probability that it is chosen, if that is known."""
+        return values
 
     @abstractmethod
     def select(self, source: Source, key: RandomKey) -> Selection: ...
 
     @abstractmethod
-    def write(self, indices: Array, out: Array, key: RandomKey) -> None:
-        """Encode the indices into `out: (bytes,)`."""
+    def write(self, indices: Tensor, key: RandomKey) -> Tensor:
+        """Return the bytes of the indices."""
 
     @abstractmethod
-    def read(self, message: Array, key: RandomKey) -> Array:
-        """Return the indices `(k,)` that `write` encoded, uint32, each below d.
-
-        Raises:
-            MalformedMessageError: the message has no such indices.
-        """
+    def read(self, packed: Tensor, key: RandomKey) -> tuple[Tensor, Flaws]:
+        """Return the indices `(k,)` that `write` has encoded. Whatever the bytes are, all lie within the vector."""
 
 
 class Parts(NamedTuple):
-    indices: Array  # (k,)
+    indices: Tensor  # (k,)
+    index_flaws: Flaws
     values: Any  # the parts of the values' message
 
 
 @dataclass(frozen=True)
-class Sparsifier(Compressor):
+class Sparsifier(InPlaceCompressor):
     """Sparsifying compressor. A message has the message of the values, and then the encoded indices.
 
     Args:
@@ -104,8 +98,7 @@ class Sparsifier(Compressor):
     values: Compressor
     unbiased: bool = False
 
-    @property
-    def message_bytes(self) -> int:
+    def count_bytes(self, size: int) -> int:  # noqa: ARG002
         return self.values.message_bytes + self.selector.index_bytes
 
     @property
@@ -127,55 +120,58 @@ class Sparsifier(Compressor):
     def summed_bytes(self) -> int:
         return self.values.summed_bytes
 
-    @property
-    def has_kernels(self) -> bool:
-        return self.selector.has_kernels and self.values.has_kernels
-
-    def load_kernels(self) -> GPUKernels:
-        if not self.has_kernels:
-            return super().load_kernels()
-        return self.selector.load_kernels(self.values.load_kernels(), self.values.message_bytes)
-
-    def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        selection = self.selector.select(source, key)
-        if selection.unsendable:
-            return selection.unsendable
-        values = selection.values
+    def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
+        indices, values, nonfinite = self.selector.select(source, key)
         if self.unbiased:
-            values = values * self.selector.inverse_probabilities.astype(self.space.number_type)
+            values = self.selector.divide_by_probabilities(values)
         value_message = out[: self.values.message_bytes]
-        index_message = out[self.values.message_bytes :]
-        unsendable = self.values._encode(
-            Source(values, values[:0], values[:0], self.space.number_type(1)), value_message, key, None
-        )
-        if unsendable:
-            return unsendable
-        self.selector.write(selection.indices, index_message, key)
-        if source.target.size:
-            values = self._decode_values(self.values._parse(value_message, key), key)
-            _scatter(selection.indices, values, source.target, source.step, True)
-        return 0
+        unsendable = self.values._encode(Source(values), value_message, key)
+        out[self.values.message_bytes :].copy_(self.selector.write(indices, key))
+        if source.sink is not None:
+            self._decode(Parts(indices, {}, self.values._parse(value_message, key)), source.sink, key)
+        return nonfinite, *unsendable
 
-    def _parse(self, message: Array, key: RandomKey) -> Parts:
-        values = self.values._parse(message[: self.values.message_bytes], key)
-        return Parts(self.selector.read(message[self.values.message_bytes :], key), values)
+    def _parse(self, message: Tensor, key: RandomKey) -> Parts:
+        split = self.values.message_bytes
+        return Parts(*self.selector.read(message[split:], key), self.values._parse(message[:split], key))
+
+    def _find_flaws(self, parts: Parts, key: RandomKey) -> Flaws:
+        return {**self.values._find_flaws(parts.values, key), **parts.index_flaws}
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:
-        if not sink.adding:
-            sink.target[:] = 0
-        _scatter(parts.indices, self._decode_values(parts.values, key), *sink)
-
-    def _decode_values(self, parts: Any, key: RandomKey) -> Array:
-        values = np.empty(self.selector.count, self.space.number_type)
-        self.values._decode(parts, Sink(values, self.space.number_type(1), False), key)
-        return values
+        values = torch.empty(len(parts.indices), dtype=self.space.dtype, device=sink.target.device)
+        self.values._decode(parts.values, Sink(values), key)
+        if sink.weight is None:
+            sink.target.zero_().index_copy_(0, parts.indices, values)
+        else:
+            add_at_(sink.target, parts.indices, sink.weight, values)
 
 
-@jit
-def _scatter(indices: Any, values: Any, target: Any, weight: Any, adding: Any) -> None:
-    if adding:
-        for i in range(indices.size):
-            target[indices[i]] += weight * values[i]
-    else:
-        for i in range(indices.size):
-            target[indices[i]] = values[i]
+def build_sparsifier(space: Space, selector: Selector, section: Any, parts: tuple[Part, ...] = ()) -> Sparsifier:
+    """Build a sparsifier; its values have the layout of the parts, so that each tensor's may have their own norm."""
+    selects_per_tensor = isinstance(section, _Counted) and section.per == "tensor"
+    if isinstance(section.values, config.QSGD) and section.values.per == "tensor" and not selects_per_tensor:
+        raise ConfigError(
+            f"found values with per: tensor of a {section.name} that selects from all tensors together; omit per, or "
+            "use top-k, threshold or random-k with per: tensor",
+            (*section.path, "values"),
+        )
+    ends = accumulate(part.k for part in parts)
+    layout = tuple(Block("", (part.k,), end - part.k) for part, end in zip(parts, ends, strict=True))
+    values = build_compressor(section.values, Space(selector.count, space.dtype, layout))
+    return Sparsifier(space, selector, values, isinstance(section, config.RandomK) and section.unbiased)
+
+
+def list_parts(space: Space, section: _Counted) -> tuple[Part, ...]:
+    """Return the parts of a vector from which a section selects."""
+    if section.k is not None and section.fraction is not None:
+        raise ConfigError(f"found both fraction {section.fraction:g} and k {section.k}; give one of them", section.path)
+    sizes = space.tensor_sizes if section.per == "tensor" else (space.size,)
+    starts = accumulate(sizes, initial=0)
+    return tuple(Part(start, size, _count_selected(size, section)) for start, size in zip(starts, sizes, strict=False))
+
+
+def _count_selected(size: int, section: _Counted) -> int:
+    if section.k is not None:
+        return min(section.k, size)
+    return max(1, int(size * (0.01 if section.fraction is None else section.fraction)))

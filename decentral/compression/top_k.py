@@ -6,21 +6,24 @@ With several parts, the largest of each are sent, and delta is that of the part 
 """
 
 from dataclasses import dataclass
-from functools import cached_property
-from math import ceil
-from typing import Any
+from functools import cached_property, lru_cache
+from itertools import accumulate, groupby
 
-import numpy as np
+import torch
+from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import infinity_key, load_difference
-from decentral.compression.compressor import Array, MalformedMessageError, Source, Space
-from decentral.compression.gpu_dispatch import GPUKernels
-from decentral.compression.index_encoding import EliasFanoEncoding
+from decentral.compression.compressor import Flaws, Source, Space, align
 from decentral.compression.random_key import RandomKey
-from decentral.compression.sparse import Part, Selector
-from decentral.compression.top_k_selection import Selection, select_largest
-from decentral.interface.fused_loops import view_as_bits
+from decentral.compression.sparse import Selection, Selector, Sparsifier, build_sparsifier, list_parts
+from decentral.config import compression as config
+from decentral.errors import ConfigError
+from decentral.primitives.indices import count_index_bytes, pack_indices, unpack_indices
+from decentral.primitives.placement import cut, upload
+from decentral.primitives.ranges import count_outside
+from decentral.primitives.selection import Part, count_selected, select_largest
+
+_COARSE_BITS = {torch.float32: 16, torch.float64: 45}
+"""The bits of a significand after its first 7."""
 
 
 class EliasFanoSelector(Selector):
@@ -28,19 +31,16 @@ class EliasFanoSelector(Selector):
 
     space: Space
 
-    @cached_property
-    def _format(self) -> EliasFanoEncoding:
-        return EliasFanoEncoding(self.space.size, self.count)
-
     @property
     def index_bytes(self) -> int:
-        return self._format.bytes
+        return count_index_bytes(self.count, self.space.size)
 
-    def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
-        self._format.write(indices, out)
+    def write(self, indices: Tensor, key: RandomKey) -> Tensor:  # noqa: ARG002
+        return pack_indices(indices, self.space.size)
 
-    def read(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        return self._format.read(message)
+    def read(self, packed: Tensor, key: RandomKey) -> tuple[Tensor, Flaws]:  # noqa: ARG002
+        indices, is_wrong = unpack_indices(packed, self.count, self.space.size)
+        return indices, {f"indices that are not {self.count} ascending ones below {self.space.size}": is_wrong}
 
 
 @dataclass(frozen=True)
@@ -62,43 +62,32 @@ class TopK(EliasFanoSelector):
         return min(worth * part.k / (worth * part.k + part.size - part.k) for part in self.parts)
 
     @cached_property
-    def _mask(self) -> Array:
-        bits = 8 * self.space.number_bytes - 1
-        low = 0 if not self.coarse else 45 if self.space.number_type is np.float64 else 16
-        return np.array([(1 << bits) - (1 << low)], self.space.unsigned_type)
-
-    @property
-    def has_kernels(self) -> bool:
-        return True
-
-    def load_kernels(self, values: GPUKernels, value_bytes: int) -> GPUKernels:
-        from decentral.compression.kernels.sparse import SparseKernels
-
-        return SparseKernels(self.space.size, self.parts, int(self._mask[0]), values, value_bytes, self._format.width)
+    def _runs(self) -> list[tuple[Part, int]]:
+        """Each run of parts with the same size and k, which one call selects from: its first part and its end."""
+        alike = [[*parts] for _, parts in groupby(self.parts, lambda part: (part.size, part.k))]
+        return [(parts[0], parts[-1].start + parts[-1].size) for parts in alike]
 
     def select(self, source: Source, key: RandomKey) -> Selection:  # noqa: ARG002
-        found = [select_largest(_cut(source, part), part.k, self._mask) for part in self.parts]
+        ignored_bits = _COARSE_BITS[self.space.dtype] if self.coarse else 0
+        found = []
+        for (start, size, k), end in self._runs:
+            span = slice(start, end)
+            reference = None if source.reference is None else cut(source.reference, span)
+            indices, values, nonfinite = select_largest(cut(source.x, span), k, size, reference, ignored_bits)
+            found.append(Selection(indices.add_(start) if start else indices, values, nonfinite))
         if len(found) == 1:
             return found[0]
-        indices = [selection.indices + np.uint32(part.start) for selection, part in zip(found, self.parts, strict=True)]
-        values = np.concatenate([selection.values for selection in found])
-        return Selection(np.concatenate(indices), values, sum(selection.unsendable for selection in found))
+        indices, values, counts = map(torch.cat, zip(*found, strict=True))
+        return Selection(indices, values, counts.sum(0, keepdim=True))
 
-    def read(self, message: Array, key: RandomKey) -> Array:
-        indices = super().read(message, key)
+    def read(self, packed: Tensor, key: RandomKey) -> tuple[Tensor, Flaws]:
+        indices, flaws = super().read(packed, key)
         if len(self.parts) == 1:
-            return indices
-        ends = np.cumsum([part.k for part in self.parts])
-        found = np.searchsorted(indices, [part.start + part.size for part in self.parts])
-        if (found != ends).any():
-            wrong = int((found != ends).argmax())
-            raise MalformedMessageError(f"did not find exactly {self.parts[wrong].k} indices in tensor {wrong}")
-        return indices
-
-
-def _cut(source: Source, part: Part) -> Source:
-    end = part.start + part.size
-    return source._replace(x=source.x[part.start : end], reference=source.reference[part.start : end])
+            return indices, flaws
+        ends = upload(tuple(part.start + part.size for part in self.parts), torch.int64, packed.device)
+        counts = upload(tuple(accumulate(part.k for part in self.parts)), torch.int64, packed.device)
+        wrong = count_outside(torch.searchsorted(indices, ends).sub_(counts), 0, 0)
+        return indices, {**flaws, "a tensor with too many or too few indices": wrong}
 
 
 @dataclass(frozen=True)
@@ -109,85 +98,59 @@ class BlockTopK(Selector):
     block: int
     keep: int
 
-    @property
-    def _whole_blocks(self) -> int:
-        return self.space.size // self.block
-
-    @property
-    def _last_block_count(self) -> int:
-        """Numbers sent of a shorter last block."""
-        return ceil(self.space.size % self.block * self.keep / self.block)
-
-    @property
+    @cached_property
     def count(self) -> int:
-        return self._whole_blocks * self.keep + self._last_block_count
+        return count_selected(self.space.size, self.keep, self.block)
 
     @property
-    def _index_type(self) -> Any:
-        return np.uint8 if self.block <= 256 else np.uint16
-
-    @property
-    def _bytes_per_index(self) -> int:
-        return 1 if self.block <= 256 else 2
+    def _offset_dtype(self) -> torch.dtype:
+        """That of an index within its block."""
+        return torch.uint8 if self.block <= 256 else torch.int16
 
     @property
     def index_bytes(self) -> int:
-        return self.count * self._bytes_per_index
+        return self.count * self._offset_dtype.itemsize
 
     @property
     def contraction(self) -> float:
         return self.keep / self.block
 
     def select(self, source: Source, key: RandomKey) -> Selection:  # noqa: ARG002
-        selection = Selection(np.empty(self.count, np.uint32), np.empty(self.count, self.space.number_type), 0)
-        unsendable = _select(
-            source.x, source.reference, self.block, self.keep, *selection[:2], infinity_key(self.space.number_type)
+        return Selection(*select_largest(source.x, self.keep, self.block, source.reference))
+
+    def write(self, indices: Tensor, key: RandomKey) -> Tensor:  # noqa: ARG002
+        starts = _list_block_starts(self.count, self.block, self.keep, indices.device)
+        return (indices - starts).to(self._offset_dtype).view(torch.uint8)
+
+    def read(self, packed: Tensor, key: RandomKey) -> tuple[Tensor, Flaws]:  # noqa: ARG002
+        size = self.space.size
+        offsets = packed if self.block <= 256 else align(packed).view(torch.int16).int() & 0xFFFF
+        indices = _list_block_starts(self.count, self.block, self.keep, packed.device) + offsets
+        steps = indices.diff(append=upload((size,), torch.int64, packed.device))
+        flaws = {
+            f"indices that are not {self.keep} ascending ones in each block": count_outside(steps, 1, size),
+            f"an index beyond its block of {self.block}": count_outside(offsets, 0, self.block - 1),
+        }
+        return indices.clamp_(max=size - 1), flaws
+
+
+@lru_cache(maxsize=8)
+def _list_block_starts(count: int, block: int, keep: int, device: torch.device) -> Tensor:
+    """Return the start of the block of each of the `count` numbers that are sent."""
+    return torch.arange(count, device=device) // keep * block
+
+
+def build_top_k(space: Space, section: config.TopK | config.Threshold) -> Sparsifier:
+    """Build `top-k` or `threshold`."""
+    parts = list_parts(space, section)
+    return build_sparsifier(space, TopK(space, parts, coarse=section.name == "threshold"), section, parts)
+
+
+def build_block_top_k(space: Space, section: config.BlockTopK) -> Sparsifier:
+    """Build `block-top-k`."""
+    if section.keep > section.block:
+        raise ConfigError(
+            f"found keep {section.keep} of a block of {section.block}; required: {section.block} at most",
+            (*section.path, "keep"),
         )
-        return selection._replace(unsendable=int(unsendable))
-
-    def _block_starts(self) -> Array:
-        """Return the start of the block of each number sent."""
-        return (np.arange(self.count) // self.keep * self.block).astype(np.uint32)
-
-    def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
-        out[:] = (indices - self._block_starts()).astype(self._index_type).view(np.uint8)
-
-    def read(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        offsets = np.frombuffer(message.tobytes(), self._index_type)
-        indices = self._block_starts() + offsets
-        ascending = (np.diff(indices.astype(np.int64)) > 0).all()
-        if (offsets >= self.block).any() or indices[-1] >= self.space.size or not ascending:
-            raise MalformedMessageError(
-                f"found indices that are not {self.keep} ascending ones in each block of {self.block}"
-            )
-        return indices
-
-
-@jit
-def _select(x: Any, reference: Any, block: Any, keep: Any, indices: Any, values: Any, limit: Any) -> Any:
-    u = np.empty(block, x.dtype)
-    keys = np.empty(block, limit.dtype)
-    one = limit.dtype.type(1)
-    unsendable = 0
-    sent = 0
-    for start in range(0, x.size, block):
-        size = min(block, x.size - start)
-        unsendable += load_difference(u[:size], x, reference, start, limit)
-        for i in range(size):  # above 0, which marks chosen numbers
-            keys[i] = view_as_bits(abs(u[i])) + one
-        count = min(keep, indices.size - sent)
-        for n in range(count):
-            top = one
-            best = 0
-            for i in range(size):
-                top = max(top, keys[i])
-            while keys[best] != top:
-                best += 1
-            keys[best] = 0
-            place = sent + n
-            while place > sent and indices[place - 1] > start + best:
-                indices[place], values[place] = indices[place - 1], values[place - 1]
-                place -= 1
-            indices[place], values[place] = start + best, u[best]
-        sent += count
-    return unsendable
+    return build_sparsifier(space, BlockTopK(space, section.block, section.keep), section)

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Self, Union
 from pydantic import Discriminator, Field, Tag, field_validator
 
 from decentral.config.batch_sizes import BatchScaling
-from decentral.config.options import MethodSection, Registered
+from decentral.config.options import MethodSection, Registered, method_section
 from decentral.config.rates import Constant, LearningRate
 from decentral.config.registry import METHODS, MIXERS
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
@@ -47,7 +47,7 @@ CONTROL = "consensus-control"
 
 
 def _one_of(names: list[str], *, takes_own_code: bool = True) -> Any:
-    registered = [Annotated[MethodSection, Registered(name), Tag(name)] for name in names]
+    registered = [Annotated[MethodSection, Registered(name, method_section), Tag(name)] for name in names]
     own = [Annotated[OwnCode, Tag(OWN_CODE)]] if takes_own_code else []
     return Annotated[Union[(*registered, *own)], Discriminator(get_tag), NameShorthand]
 

@@ -1,10 +1,13 @@
 """The `compression:` section. `decentral.compression` has a file with details and guarantees for each compressor."""
 
-from typing import Annotated, Literal
+from functools import cache
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args
 
-from pydantic import Field
+from pydantic import ConfigDict, Discriminator, Field, Tag
 
-from decentral.config.section import ByName, NameShorthand, Section
+from decentral.config.options import Registered, derive_section
+from decentral.config.registry import COMPRESSORS, import_class
+from decentral.config.section import NameShorthand, Section, get_tag
 
 
 class NoCompression(Section):
@@ -69,8 +72,47 @@ class Int8(Section):
     """Stochastic rounding, which is unbiased, or rounding to nearest."""
 
 
-_OfValues = NoCompression | BF16 | FP16 | Int8 | QSGD | Natural | Sign
-Values = Annotated[_OfValues, ByName, NameShorthand]
+class Derived(Section):
+    """The section of a compressor that has none in this file. Its other fields are those of the compressor's class."""
+
+    model_config = ConfigDict(use_attribute_docstrings=False, defer_build=False)
+
+    name: str
+
+    @property
+    def options(self) -> dict[str, Any]:
+        return {key: value for key, value in self if key != "name"}
+
+
+_DERIVED = [name for name, path in COMPRESSORS.items() if path.partition(":")[2][0].isupper()]
+"""The names that are registered with a class."""
+
+
+@cache
+def _derive(name: str) -> type[Derived]:
+    return derive_section(name, import_class(COMPRESSORS[name]), Derived, __name__)
+
+
+def __getattr__(class_name: str) -> type[Derived]:
+    """Return a derived section by the name of its class, as pickle asks for it."""
+    for name in _DERIVED:
+        if COMPRESSORS[name].endswith(f":{class_name}"):
+            return _derive(name)
+    raise AttributeError(f"module {__name__!r} has no attribute {class_name!r}")
+
+
+def _one_of(*sections: type[Section]) -> Any:
+    """Return the union of these sections and of all derived ones."""
+    written = [Annotated[section, Tag(*get_args(section.model_fields["name"].annotation))] for section in sections]
+    derived = [Annotated[Derived, Registered(name, _derive), Tag(name)] for name in _DERIVED]
+    return Annotated[Union[(*written, *derived)], Discriminator(get_tag), NameShorthand]
+
+
+_OF_VALUES = (NoCompression, BF16, FP16, Int8, QSGD, Natural, Sign)
+if TYPE_CHECKING:
+    Values = NoCompression | BF16 | FP16 | Int8 | QSGD | Natural | Sign | Derived
+else:
+    Values = _one_of(*_OF_VALUES)
 
 
 class _Sparse(Section):
@@ -137,4 +179,7 @@ class LowRank(Section):
     """Columns of each factor."""
 
 
-Compression = Annotated[_OfValues | TopK | Threshold | BlockTopK | RandomK | Sketch | LowRank, ByName, NameShorthand]
+if TYPE_CHECKING:
+    Compression = Values | TopK | Threshold | BlockTopK | RandomK | Sketch | LowRank
+else:
+    Compression = _one_of(*_OF_VALUES, TopK, Threshold, BlockTopK, RandomK, Sketch, LowRank)

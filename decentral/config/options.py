@@ -6,6 +6,7 @@
 import ast
 import dataclasses
 import sys
+from collections.abc import Callable
 from functools import cache
 from inspect import cleandoc, getsource
 from itertools import pairwise
@@ -20,6 +21,7 @@ from decentral.config.registry import class_of
 from decentral.config.section import Section
 
 T = TypeVar("T")
+S = TypeVar("S", bound=Section)
 _INTERNAL = object()
 Internal = Annotated[T, _INTERNAL]
 """Type of a field that is not an option, such as `Internal[int]`: set by the runtime, or inherited and unused."""
@@ -79,34 +81,41 @@ class MethodSection(Section):
 
 @dataclasses.dataclass(frozen=True)
 class Registered:
-    """Placeholder for a method's section, whose module is imported only if a section has the method's name."""
+    """Placeholder for the section of a registered class, whose module is imported only if a section has its name."""
 
     name: str
+    build: Callable[[str], type[Section]]
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        return core_schema.no_info_plain_validator_function(lambda raw: method_section(self.name).model_validate(raw))
+        return core_schema.no_info_plain_validator_function(lambda raw: self.build(self.name).model_validate(raw))
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> JsonSchemaValue:
         # With `definitions`, the schema has each section once, and references to it wherever a method is allowed.
-        return handler(core_schema.definitions_schema(method_section(self.name).__pydantic_core_schema__, []))
+        return handler(core_schema.definitions_schema(self.build(self.name).__pydantic_core_schema__, []))
 
 
 @cache
 def method_section(name: str) -> type[MethodSection]:
     """Build the section of a method or a mixer from its class."""
     method = class_of(name)
-    types, texts = get_type_hints(method, include_extras=True), _texts(method)
-    options: dict[str, Any] = {"name": (Literal[name], ...)} | {
-        field.name: _option(field, types[field.name], texts.get(field.name))
-        for field in dataclasses.fields(method)
-        if _INTERNAL not in get_args(types[field.name])
-    }
-    # pickle finds the section as an attribute of `decentral.config` by this name.
-    section = create_model(
-        method.__name__, __base__=MethodSection, __module__="decentral.config", __doc__=method.__doc__, **options
-    )
+    section = derive_section(name, method, MethodSection, "decentral.config")
     section.method = method
     return section
+
+
+def derive_section(name: str, kind: type[Any], base: type[S], module: str) -> type[S]:
+    """Build a section whose options are the fields of a dataclass.
+
+    Args:
+        module: where pickle finds the section, as an attribute with the name of the class.
+    """
+    types, texts = get_type_hints(kind, include_extras=True), _texts(kind)
+    options: dict[str, Any] = {"name": (Literal[name], ...)} | {
+        field.name: _option(field, types[field.name], texts.get(field.name))
+        for field in dataclasses.fields(kind)
+        if _INTERNAL not in get_args(types[field.name])
+    }
+    return create_model(kind.__name__, __base__=base, __module__=module, __doc__=kind.__doc__, **options)
 
 
 def _option(field: "dataclasses.Field[Any]", kind: Any, text: str | None) -> tuple[Any, Any]:

@@ -1,4 +1,4 @@
-"""Methods and mixers by their names in experiments. A class declares its options.
+"""Methods, mixers and compressors by their names in experiments. A class declares its options.
 
 To add one, add its file and a line here. Its module is imported only when an experiment names it.
 """
@@ -95,6 +95,26 @@ MIXERS: dict[str, str] = {
     "streams": "decentral.algorithms.streaming.free_running:Streams",
 }
 """What the option `mixer` of a method may name; no mixer has the name of a method."""
+
+COMPRESSORS: dict[str, str] = {
+    "none": "decentral.compression.casting:build_cast",
+    "bf16": "decentral.compression.casting:build_cast",
+    "fp16": "decentral.compression.casting:build_cast",
+    "int8": "decentral.compression.quantized:build_int8",
+    "qsgd": "decentral.compression.quantized:build_qsgd",
+    "natural": "decentral.compression.natural:build_natural",
+    "sign": "decentral.compression.quantized:build_sign",
+    "top-k": "decentral.compression.top_k:build_top_k",
+    "threshold": "decentral.compression.top_k:build_top_k",
+    "block-top-k": "decentral.compression.top_k:build_block_top_k",
+    "random-k": "decentral.compression.random_k:build_random_k",
+    "sketch": "decentral.compression.sketch:build_sketch",
+    "low-rank": "decentral.compression.low_rank:build_low_rank",
+}
+"""What `compression` may name: a subclass of `Compressor`, whose fields are its options.
+
+Those above are functions instead, which build a compressor from a space and from their section in `compression.py`.
+"""
 
 
 def class_of(name: str) -> type[Any]:

@@ -64,8 +64,8 @@ from decentral.experiment.tasks.objective import Objective
 from decentral.experiment.tasks.running_statistics import StatisticsEstimator
 from decentral.experiment.tasks.traced_objective import TracedGradient, trace_optimizer
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
-from decentral.interface.fused import warm_up
 from decentral.primitives.warm_up import expect_timing
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.coordination.reports import Activity

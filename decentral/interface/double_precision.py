@@ -1,18 +1,10 @@
-"""Sums in float64, which some accelerators do not have: Apple's, and some of Intel's."""
+"""Sums in float64 on the host, since some accelerators do not have that dtype."""
 
 import numpy as np
 import torch
 from torch import Tensor
 
-WITHOUT_FLOAT64 = {"mps"}
 _AT_ONCE = 1 << 20  # numbers, which bounds the memory of copies
-
-
-def find_widest_dtype(device: torch.device) -> torch.dtype:
-    """Return float64, or float32 for a device without it."""
-    if device.type == "xpu":
-        return torch.float64 if torch.xpu.get_device_properties(device).has_fp64 else torch.float32
-    return torch.float32 if device.type in WITHOUT_FLOAT64 else torch.float64
 
 
 def copy_to_host(x: Tensor) -> np.ndarray:

@@ -46,11 +46,11 @@ from decentral.interface.effects import (
     Send,
     Ticket,
 )
-from decentral.interface.fused import is_fusible, sum_into, sum_weights
 from decentral.interface.local_problem import ScaledGradient
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog
 from decentral.interface.written_parts import WrittenParts
+from decentral.primitives.weighted_sum import once_warm, sum_into
 from decentral.seeding import derive_seed
 from decentral.topology.mixing import Row
 
@@ -364,14 +364,5 @@ def weighted_sum(weights: Mapping[int, float], vectors: Mapping[int, Tensor], ou
     if out.is_meta:  # a dry run has no values to sum
         return out
     nodes, factors = order_terms(*weights.items())
-    tensors = [vectors[j] for j in nodes]
-    if is_fusible([out, *tensors]):
-        sum_into(out, factors, tensors)
-        return out
-    first = tensors[0].to(torch.promote_types(tensors[0].dtype, torch.float32))
-    terms = (torch.sub(first, tensor).mul_(factor) for factor, tensor in zip(factors[1:], tensors[1:], strict=True))
-    total = next(terms, 0.0)
-    for term in terms:
-        total += term
-    scale = sum_weights(factors)
-    return torch.sub(first if scale == 1 else first * scale, total, out=out)
+    once_warm(sum_into)(out, factors, [vectors[j] for j in nodes])
+    return out

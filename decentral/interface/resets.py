@@ -7,7 +7,6 @@ parameter to the model, and the steps since the last outer step count once, as t
 On an accelerator the log stays on the device, and the host never waits to learn what is in it.
 """
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -15,6 +14,8 @@ from typing import Self
 
 import torch
 from torch import Tensor
+
+from decentral.primitives.flagged_copy import iterate_spans
 
 NEVER = -1
 """The time of the last reset of a parameter that has had none."""
@@ -70,13 +71,10 @@ class Resets:
         flags = self.flags
         if flags is None:
             return
-        bounds = self.bounds
-        indices: Sequence[int] = range(bisect_right(bounds, start) - 1, bisect_left(bounds, stop))
-        if is_on_host(flags):
-            is_reset = flags.tolist()
-            indices = [index for index in indices if is_reset[index]]
-        for index in indices:
-            yield slice(max(bounds[index], start) - start, min(bounds[index + 1], stop) - start), flags[index]
+        is_reset = flags.tolist() if is_on_host(flags) else None
+        for index, span in iterate_spans(self.bounds, start, stop):
+            if is_reset is None or is_reset[index]:
+                yield span, flags[index]
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from torch.nn.functional import pad
 
 from decentral.primitives.bits import pack_bits, unpack_bits
 from decentral.primitives.dispatch import primitive
+from decentral.primitives.placement import find_widest_dtype, spread, upload
 from decentral.primitives.random_words import draw_words
 
 Blocks: TypeAlias = int | tuple[int, ...]
@@ -95,6 +96,11 @@ class Quantizer:
         """Return the bytes of the short scales of `size` elements."""
         return 2 * -(-size // self.short_block)
 
+    @property
+    def unit(self) -> float:
+        """What `dequantize_` multiplies a level and its norm by, unless it is told otherwise."""
+        return 1.0 if self.scale == "mean" else 1 / self.highest
+
     def round_blocks(self, values: Tensor, length: int, stream: int = 0, first: int = 0) -> tuple[Tensor, Tensor]:
         """Return the levels of `values: (n,)`, and the scale of each block of `length` elements.
 
@@ -131,12 +137,13 @@ class Quantizer:
         return (codes ^ half).to(dtype) - (half - self.highest % 1)
 
     def _round_to_norms(self, blocks: Tensor, stream: int, first: int) -> tuple[Tensor, Tensor]:
+        widest = find_widest_dtype(blocks.device)
         if self.scale == "l2":
-            norms = blocks.double().square().sum(1, keepdim=True).sqrt().to(blocks.dtype)
+            norms = blocks.to(widest).square().sum(1, keepdim=True).sqrt().to(blocks.dtype)
         else:
             norms = _find_largest(blocks)
         is_tiny = norms < (LEAST_WIDE_SCALE if blocks.dtype == torch.float64 else LEAST_SCALE)
-        wide = blocks if self.bits <= 8 else blocks.double()  # more levels leave float32 no room for the noise
+        wide = blocks if self.bits <= 8 else blocks.to(widest)  # more levels leave float32 no room for the noise
         gains = torch.full_like(norms, self.highest, dtype=wide.dtype) / norms * BELOW_ONE
         positions = wide * gains.masked_fill(is_tiny, 0.0)
         if self.rounding == "nearest":
@@ -145,14 +152,14 @@ class Quantizer:
             indices = torch.arange(first, first + blocks.numel(), device=blocks.device).view(blocks.shape)
             noise = (draw_words(indices, stream & 0xFFFFFFFF, stream >> 32) >> 16).to(wide.dtype) * 2.0**-16
             # Between 128 and 256, float32 has exactly the noise's 16 bits after the point.
-            levels = (positions + (noise + 128)).floor() - 128
+            levels = ((positions + (noise + 128)).floor() - 128).clamp(self.lowest, self.highest)
         return levels.to(blocks.dtype) + 0.0, norms.masked_fill(is_tiny, 0.0)  # the sum turns -0 into a code's 0
 
     def _round_to_signs(self, blocks: Tensor, counts: Tensor) -> tuple[Tensor, Tensor]:
         halves = torch.full_like(blocks, 0.5)
         if self.is_short:
             return halves.masked_fill(~(blocks > 0), -0.5), _shorten_upward(_sum_halves(blocks.abs()) / counts * 2)
-        norms = blocks.abs().sum(1, keepdim=True, dtype=torch.float64) / counts
+        norms = blocks.abs().sum(1, keepdim=True, dtype=find_widest_dtype(blocks.device)) / counts
         return halves.copysign(blocks), norms.to(blocks.dtype)
 
     def _fit_least_squares(self, blocks: Tensor) -> tuple[Tensor, Tensor]:
@@ -188,6 +195,10 @@ class Code(Protocol):
     def unpack(self, message: Tensor, size: int) -> Tensor: ...
 
 
+SIGNS = Quantizer(1, 0.5, "mean", is_signed=True)
+"""A code is an element's sign bit, and stands for N or -N."""
+
+
 def cut_blocks(values: Tensor, length: int) -> Tensor:
     """Return a vector as rows of `length` elements, the last one filled with zeros."""
     if missing := -len(values) % length:
@@ -205,7 +216,7 @@ def unpack_short_scales(packed: Tensor) -> Tensor:
     return packed.clone(memory_format=torch.contiguous_format).view(-1).view(torch.bfloat16).float()
 
 
-@primitive()
+@primitive(loop=True, kernel=True)
 def quantize_(
     values: Tensor,
     quantizer: Quantizer,
@@ -245,7 +256,7 @@ def quantize_(
     return torch.where(unsendable > 0, unsendable, (~scales.isfinite()).sum()).view(1)
 
 
-@primitive()
+@primitive(loop=True, kernel=True)
 def dequantize_(
     target: Tensor,
     quantizer: Quantizer,
@@ -258,15 +269,17 @@ def dequantize_(
     """Write `level * (unit * N)` to the target; or, given a weight, add that multiple of it in the target's dtype.
 
     Args:
-        units: one for all blocks, or one for each; by default 1 / s.
+        units: one for all blocks, or one for each; by default the quantizer's.
     """
     size = len(target)
     levels = quantizer.unpack_levels(codes, size, scales.dtype)
-    worths = scales * torch.tensor(units or (1 / quantizer.highest,), dtype=scales.dtype, device=scales.device)
+    if quantizer.scale == "mean":
+        levels *= 2  # twice the norm could overflow
+    worths = scales * upload(units or (quantizer.unit,), scales.dtype, scales.device)
     if isinstance(blocks, int):
         decoded = (cut_blocks(levels, blocks) * worths[:, None]).view(-1)[:size]
     else:
-        decoded = torch.cat([part * worth for part, worth in zip(levels.split_with_sizes(blocks), worths, strict=True)])
+        decoded = levels * spread(worths, blocks)
     if weight is None:
         target.copy_(decoded)
     else:

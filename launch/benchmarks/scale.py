@@ -28,7 +28,7 @@ import decentral
 from decentral.config import Transport
 from decentral.experiment.launching.train import train_experiment
 from decentral.experiment.report.console import print_table
-from decentral.interface.fused import warm_up
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import announce_start

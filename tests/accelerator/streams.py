@@ -20,14 +20,13 @@ from torch import Tensor
 from torch.distributed import Store
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from decentral.compression.compressor import Compressor
 from decentral.interface.peer import LossAndGradient
-from decentral.primitives.sweep import sweep
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.gpu.streams import CommStream
 from decentral.runtime.transport.groups.collectives import GlooGroup
 from decentral.runtime.transport.media.gloo import create_gloo_group
 from decentral.runtime.transport.media.process_group_links import Backend
+from tests.primitives.definitions import use_definitions
 
 Clock = dict[str, int]
 """By stream, the number of its last access that was waited for."""
@@ -312,31 +311,11 @@ def _perform_unwatched(group: GlooGroup, *args: Any) -> None:
 _perform = GlooGroup._perform
 
 
-def _watch_method(patch: pytest.MonkeyPatch, name: str, reads: Sequence[str], writes: Sequence[str]) -> None:
-    """Record a method of compressors, whose compiled code torch does not see, as one operation."""
-    method = getattr(Compressor, name)
-    names = method.__code__.co_varnames[1 : method.__code__.co_argcount]
-
-    def watched(self: Compressor, *args: Any, **kwargs: Any) -> Any:
-        given = dict(zip(names, args, strict=False)) | kwargs
-        with _disable_current_modes():
-            result = method(self, *args, **kwargs)
-        gpu().access(name, spans_of([given.get(key) for key in reads]), spans_of([given.get(key) for key in writes]))
-        return result
-
-    patch.setattr(Compressor, name, watched)
-
-
 @contextmanager
 def pretend_gpu() -> Iterator[None]:
     """Let tensors in main memory pass for a GPU's: no compiled sums, and streams of this module."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("interface.peer", "algorithms.tracking.laplacian_update"):
-            patch.setattr(f"decentral.{module}.is_fusible", lambda _: False)
-        patch.setattr(sweep, "has_loop", False)
-        _watch_method(patch, "_dispatch_encode", ("x", "reference", "target"), ("target", "out"))
-        _watch_method(patch, "decode", ("message",), ("out",))
-        _watch_method(patch, "add", ("messages",), ("x",))
+        use_definitions(patch)
         patch.setattr(GlooGroup, "_perform", _perform_unwatched)
         patch.setattr(torch.cuda, "Event", Event)
         patch.setattr(torch.cuda, "stream", use_stream)

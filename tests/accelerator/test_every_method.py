@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments import rank_agreement
-from decentral.interface import double_precision
+from decentral.primitives import placement
 from tests.experiment.checkpoint import runs
 from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.preparation.local_settings.methods import EIGHT_ROUNDS
@@ -68,7 +68,7 @@ def test_a_simulation_does_without_float64(name: str, tmp_path: Path, monkeypatc
         return view_on_cpu(tensor)
 
     monkeypatch.setattr(cuda_kernels, "view_on_cpu", refuse_float64)
-    monkeypatch.setattr(double_precision, "WITHOUT_FLOAT64", {"cuda"})
+    monkeypatch.setattr(placement, "WITHOUT_FLOAT64", {"cuda"})
     place = Place(tmp_path, **VARIATIONS[name], device="cuda", rounds=5, evaluate_every=5)
     if "dtype" in VARIATIONS[name]:
         with pytest.raises(ConfigError, match="has no float64; use `dtype: float32`"):

@@ -15,8 +15,8 @@ from decentral.experiment.scoring.diagnostics import squared_norm
 from decentral.integrations.loop.measurement import step_log
 from decentral.integrations.loop.measurement.step_log import Measurement, StepLog
 from decentral.integrations.loop.watch.first_gradient import fingerprint
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.optim.sample_gradients import differentiate_samples
+from decentral.primitives.placement import find_widest_dtype
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import seed_generators
 

@@ -1,10 +1,9 @@
 """`bench compress`: its document belongs together, its table has all rows, and bad options get one line."""
 
 import pytest
-import torch
 
-from decentral.compression.registry import COMPRESSORS
-from decentral.experiment.benchmarks.compression import SUBJECTS, PassTiming, list_subjects, square_layout
+from decentral.config.registry import COMPRESSORS
+from decentral.experiment.benchmarks.compression import SUBJECTS, PassTiming, square_layout
 from tests.cli.conftest import Command
 
 CPU = ("bench", "compress", "--device", "cpu")
@@ -13,20 +12,6 @@ SOME = {"none", "top-k, 1 %", "int8, blocks of 512"}
 
 def test_every_compressor_can_be_timed() -> None:
     assert {options["name"] for options in SUBJECTS.values()} == COMPRESSORS.keys()
-
-
-def test_a_gpu_has_those_with_kernels() -> None:
-    assert list_subjects(torch.device("cuda")) == [
-        "none",
-        "bf16",
-        "fp16",
-        "int8, blocks of 512",
-        "sign",
-        "top-k, 1 %",
-        "top-k, 1 %, int8 values",
-        "threshold, 1 %",
-    ]
-    assert list_subjects(torch.device("cpu")) == list(SUBJECTS)
 
 
 @pytest.mark.long

@@ -27,6 +27,7 @@ from decentral.compression.trees import bucket
 from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
+from decentral.experiment.benchmarks.compression import square_layout
 from decentral.primitives import dispatch
 from decentral.primitives.norms import measure_norms_
 from decentral.runtime.trees.average import TreeAverage, TreeRank
@@ -47,6 +48,9 @@ COMPRESSORS: list[dict[str, Any]] = [
     {"name": "int8", "rounding": "nearest", "block": 100},
     {"name": "int8", "block": 5000},
     {"name": "top-k", "values": "fp16"},
+    {"name": "qsgd", "bits": 2},
+    {"name": "qsgd", "levels": 15, "per": "tensor", "unbiased": False},
+    *({"name": name} for name in ("natural", "block-top-k", "random-k", "sketch", "low-rank")),
 ]
 TREES = {1: torch.float16, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64, 16: torch.float32, 32: torch.bfloat16}
 BUCKETS = [[Matrix(1, 1)], [Matrix(64, 64)] * 16, [Matrix(33, 301), Matrix(77, 1)]]
@@ -71,7 +75,7 @@ def use_kernels() -> None:
     for name, module in [*sys.modules.items()]:
         if name.startswith("decentral.") and vars(module).get("runs_on_kernels") is original:
             module.runs_on_kernels = runs_on_kernels
-    compressor.check_later = lambda *_: None
+    compressor.check_count = lambda *_: None
 
 
 def wait_for_compiler() -> None:
@@ -123,9 +127,9 @@ def run_compressors() -> None:
     """Prepare each compressor, and use it in every way, also at odd addresses and with weights of 0."""
 
     def init(subject: dict[str, Any]) -> compressor.Compressor:
-        built = build_compressor(subject, Space(9001, torch.float32))
-        building.compile_kernels(built, torch.zeros(0))
-        return built
+        for sum_dtype in (None, torch.float64):
+            building.warm_up(building.to_section(subject), torch.float32, sum_dtype)
+        return build_compressor(subject, Space(9001, torch.float32, square_layout(9001)))
 
     for built in map(init, COMPRESSORS):
         for skipped, weight in ((0, 0.5), (1, 0.0)):

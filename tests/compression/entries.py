@@ -1,4 +1,4 @@
-"""Every compressor of the registry, with the options that matter: whoever enters here enters the battery."""
+"""Every compressor of the registry, for the common tests: with the options that matter, or else with its defaults."""
 
 from functools import lru_cache
 from typing import Any
@@ -8,9 +8,11 @@ import torch
 from torch import Tensor
 
 from decentral.compression import Compressor, RandomKey, Space, build_compressor
+from decentral.config.registry import COMPRESSORS
 from decentral.interface.peer import Block, Layout
+from tests.compression.manual_example import RandomSign
 
-ENTRIES: dict[str, dict[str, Any]] = {
+LISTED: dict[str, dict[str, Any]] = {
     "none": {"name": "none"},
     "bf16": {"name": "bf16"},
     "fp16": {"name": "fp16"},
@@ -75,6 +77,10 @@ ENTRIES: dict[str, dict[str, Any]] = {
     "low-rank": {"name": "low-rank"},
     "low-rank 4": {"name": "low-rank", "rank": 4},
 }
+"""Those whose bytes and equations the tests know."""
+EXAMPLE = "the manual's example"
+OPTIONS = {name: {"name": name} for name in COMPRESSORS.keys() - {each["name"] for each in LISTED.values()}} | LISTED
+ENTRIES = [*LISTED, *sorted(OPTIONS.keys() - LISTED.keys()), EXAMPLE]
 SIZE = 5003
 LAYOUT: Layout = (
     Block("hidden.weight", (50, 60), 0),
@@ -87,7 +93,7 @@ LAYOUT: Layout = (
 DTYPES = [torch.float32, torch.float64]
 RANDOM = [
     name
-    for name in ENTRIES
+    for name in LISTED
     if any(word in name for word in ("int8", "qsgd", "natural", "random", "sketch", "low-rank"))
     and "nearest" not in name
 ]
@@ -96,7 +102,30 @@ KEY = RandomKey(seed=5, round=17, node=3)
 
 def made(name: str, size: int, dtype: torch.dtype = torch.float32) -> Compressor:
     """The entry's compressor, of the layout where the size is that of it."""
-    return build_compressor(ENTRIES[name], Space(size, dtype, LAYOUT if size == SIZE else ()))
+    return build_entry(name, Space(size, dtype, LAYOUT if size == SIZE else ()))
+
+
+def build_entry(name: str, space: Space) -> Compressor:
+    return RandomSign(space) if name == EXAMPLE else build_compressor(OPTIONS[name], space)
+
+
+def list_results(compressor: Compressor, x: Tensor, h: Tensor) -> list[Tensor]:
+    """Messages of the three encodings, what they leave behind, and the vector and sums that are made of them."""
+    reference, residual, empty = h.clone(), x.clone(), compressor.allocate_message(x.device).fill_(0xFF)
+    plain = compressor.encode(x, empty.clone(), KEY)
+    of_difference = compressor.encode_difference(x, reference, empty.clone(), KEY, step=0.3)
+    of_residual = compressor.encode_residual(residual, empty.clone(), KEY)
+    out, sums, wide = torch.full_like(x, 7.0), h.clone(), h.to(torch.float64, copy=True)
+    compressor.decode(plain, out, KEY)
+    messages = {4: plain, 1: of_difference}
+    compressor.add(sums, {4: 0.7, 1: -0.1}, messages, KEY)
+    compressor.add(wide, {4: 0.7, 1: 0.1}, messages, KEY)
+    return [plain, of_difference, of_residual, reference, residual, out, sums, wide]
+
+
+def drawn_exactly(size: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> Tensor:
+    """Numbers whose sums, and sums of squares in float64, are the same in any order."""
+    return drawn(size, dtype, seed).mul_(64).round_().div_(64)
 
 
 def drawn(size: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> Tensor:

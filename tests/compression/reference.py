@@ -7,18 +7,15 @@ import numpy as np
 import torch
 
 from decentral.compression import Compressor, RandomKey
-from decentral.compression.casting import BFloat16, Float16
-from decentral.compression.level_quantized import LevelQuantizer
+from decentral.compression.casting import Cast
 from decentral.compression.low_rank import LowRank
 from decentral.compression.natural import Natural
-from decentral.compression.quantized import Quantizer
+from decentral.compression.quantized import QSGD, Sign
 from decentral.compression.random_k import RandomK
-from decentral.compression.random_key import split_stream
-from decentral.compression.sign import Sign
 from decentral.compression.sketch import Sketch
 from decentral.compression.sparse import Sparsifier
 from decentral.compression.top_k import BlockTopK, TopK
-from decentral.compression.uncompressed import Identity
+from decentral.primitives.random_words import mix_stream
 
 Array = np.ndarray[Any, Any]
 
@@ -32,55 +29,35 @@ def bits(stream: int, numbers: Array) -> Array:
         return x ^ (x >> np.uint32(16))
 
 
-def exact(_: Identity, u: Array, key: RandomKey) -> Array:
-    return u.copy()
-
-
-def cast(c: BFloat16 | Float16, u: Array, key: RandomKey) -> Array:
+def cast(c: Cast, u: Array, key: RandomKey) -> Array:
     """float64 is rounded to float32 first, which not every version of torch does by itself."""
+    if c.format == c.space.dtype:
+        return u.copy()
     return torch.from_numpy(u).float().to(c.format).to(c.space.dtype).numpy()
 
 
 def sign(c: Sign, u: Array, key: RandomKey) -> Array:
-    out = np.empty_like(u)
-    for begin, end in zip([0, *c.tensor_ends[:-1]], c.tensor_ends, strict=True):
-        part = u[begin:end]
-        # In 64 lanes for each whole chunk's piece, as the passes sum: with float64 the order does not show in float32.
-        scale = u.dtype.type(np.abs(part.astype(np.float64)).sum() / part.size)
-        out[begin:end] = np.copysign(scale, part)
-    return out
+    parts = np.split(u, np.cumsum(c.block_lengths)[:-1])
+    return np.concatenate([np.copysign(u.dtype.type(np.abs(part).mean(dtype=np.float64)), part) for part in parts])
 
 
-def quantized(c: Quantizer, u: Array, key: RandomKey) -> Array:
-    number, out = u.dtype.type, np.zeros_like(u)
-    span = min(c.block or u.size, u.size)
-    divisor = 1.0 if c.unbiased else 1 + min(span / (4 * c.levels**2), span**0.5 / c.levels)
-    for begin in range(0, u.size, span):
-        part = u[begin : begin + span]
-        scale = number(np.abs(part).max() if c.norm == "inf" else np.sqrt((part.astype(np.float64) ** 2).sum()))
-        if scale * number(2.0**120 if number is np.float32 else 2.0**1000) < 1:
-            continue
-        t = part * (number(c.levels) / scale * number(1 - 2.0**-22))
-        if c.stochastic:
-            noise = (bits(key.node_stream, begin + np.arange(part.size)) >> np.uint32(16)).astype(np.float32)
-            level = np.trunc(t + (noise * np.float32(2.0**-16) + np.float32(128))) - 128
-        else:
-            level = np.rint(t)
-        out[begin : begin + span] = level.astype(np.int32).astype(number) * (number(1 / (c.levels * divisor)) * scale)
-    return out
-
-
-def levels(c: LevelQuantizer, u: Array, key: RandomKey) -> Array:
-    """As published programs quantize each group: up to the next level with the probability of the remainder."""
-    out, s, begin = np.zeros_like(u), c.levels, 0
-    for d in c.groups:
-        x = u[begin : begin + d].astype(np.float64)
-        norm = np.float64(u.dtype.type(np.abs(x).max() if c.norm == "inf" else np.linalg.norm(x)))
-        level_float = s * np.abs(x) / norm if norm else x
-        previous = np.floor(level_float)
-        is_next = 1 - bits(key.node_stream, begin + np.arange(d)) * 2.0**-32 <= level_float - previous
-        tau = 1.0 if c.unbiased else min(d / s**2, np.sqrt(d) / s) + 1
-        out[begin : begin + d] = np.sign(x) * norm * (previous + is_next) / (s * tau) + 0.0
+def quantized(c: QSGD, u: Array, key: RandomKey) -> Array:
+    number, out, s, begin = u.dtype.type, np.zeros_like(u), c.quantizer.highest, 0
+    wide, longest = number if s < 128 else np.float64, max(c.block_lengths)
+    for d in c.block_lengths:
+        part = u[begin : begin + d]
+        divisor = {
+            "1": 1,
+            "1 + omega": 1 + min(longest / (4 * s**2), longest**0.5 / s),
+            "published": 1 + min(d / s**2, d**0.5 / s),
+        }[c.divisor]
+        scale = number(np.abs(part).max() if c.quantizer.scale == "largest" else np.linalg.norm(part.astype(float)))
+        if scale * number(2.0**120 if number is np.float32 else 2.0**1000) >= 1:
+            t = part * (wide(s) / scale * wide(1 - 2.0**-22))
+            noise = (bits(key.node_stream, begin + np.arange(d)) >> np.uint32(16)).astype(np.float32)
+            at_random = np.floor(t + (noise * np.float32(2.0**-16) + np.float32(128))) - 128
+            level = at_random if c.quantizer.rounding == "random" else np.rint(t)
+            out[begin : begin + d] = level.astype(np.int32).astype(number) * (number(1 / (s * divisor)) * scale)
         begin += d
     return out
 
@@ -124,7 +101,7 @@ def chosen(c: Sparsifier, u: Array, key: RandomKey) -> Array:
             return np.concatenate(found)
         case RandomK(parts=parts, is_shared=shared):
             stream = key.shared_stream if shared else key.node_stream
-            streams = [stream, *(split_stream(stream, number) for number in range(1, len(parts)))]
+            streams = [stream, *(mix_stream(stream ^ number) for number in range(1, len(parts)))]
             return np.concatenate([b + at_random(d, k, own) for (b, d, k), own in zip(parts, streams, strict=True)])
     raise AssertionError(c.selector)
 
@@ -169,12 +146,9 @@ def low_rank(c: LowRank, u: Array, key: RandomKey) -> Array:
 
 
 REFERENCES: dict[type[Compressor], Callable[[Any, Array, RandomKey], Array]] = {
-    Identity: exact,
-    BFloat16: cast,
-    Float16: cast,
+    Cast: cast,
     Sign: sign,
-    Quantizer: quantized,
-    LevelQuantizer: levels,
+    QSGD: quantized,
     Natural: natural,
     Sparsifier: sparse,
     Sketch: sketch,

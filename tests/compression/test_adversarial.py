@@ -9,11 +9,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentral.compression import Compressor, MalformedMessageError, RandomKey
+from decentral.compression import Compressor, MalformedMessageError, RandomKey, build_compressor
 from decentral.compression.compressor import Sink
-from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.errors import LostNeighborError
-from tests.compression.entries import DTYPES, ENTRIES, KEY, drawn, made, same_bits
+from tests.compression.entries import DTYPES, ENTRIES, EXAMPLE, KEY, SIZE, drawn, made, same_bits
+from tests.primitives.definitions import use_definitions
 from tests.support.combinations import for_each, for_each_row
 
 NAN = float("nan")
@@ -128,20 +128,24 @@ def of_values(compressor: Compressor, message: Tensor) -> None:
     message[end - 4 : end] = torch.tensor([NAN]).view(torch.uint8)
 
 
+SCALE = "a scale that is negative or not finite"
 FORGED = {
-    "a NaN scale": ("sign", last_number(NAN), "the scale nan"),
-    "a negative scale": ("qsgd 4", last_number(-1.0), "the scale -1.0"),
-    "a negative zero scale": ("int8", last_number(-0.0), "the scale -0.0"),
-    "an infinite scale": ("int8", last_number(float("inf")), "the scale inf"),
+    "a NaN scale": ("sign", last_number(NAN), SCALE),
+    "a negative scale": ("qsgd 4", last_number(-1.0), SCALE),
+    "a negative zero scale": ("int8", last_number(-0.0), SCALE),
+    "an infinite scale": ("int8", last_number(float("inf")), SCALE),
     "a NaN value": ("top-k", first_number(NAN), "not finite"),
     "an infinite number": ("none", first_number(float("inf")), "not finite"),
     "an infinite sum": ("sketch", first_number(float("inf")), "not finite"),
-    "bits behind the signs": ("sign", bytes_at(37, 0xF0), "bits after the last sign"),  # 300 = 37 bytes and 4 bits
+    "bits behind the signs": ("sign", bytes_at(37, 0xF0), "bits after the last code"),  # 300 = 37 bytes and 4 bits
     "bits behind natural's signs": ("natural", bytes_at(-1, 0xF0), "bits after the last sign"),
-    "an infinite exponent": ("natural", bytes_at(3, 0xFF), "the exponent 255"),
-    "a level that is none": ("int8", bytes_at(5, 0x80), "the level -128"),
-    "a level that is none, of 4 bits": ("qsgd 4", bytes_at(5, 0x08), "the level -8"),
-    "a level that is none, of 2 bits": ("qsgd 2", bytes_at(5, 0b00100000), "the level -2"),
+    "an infinite exponent": ("natural", bytes_at(3, 0xFF), "an exponent above 254"),
+    "a level that is none": ("int8", bytes_at(5, 0x80), "a level beyond ±127"),
+    "a level that is none, of 4 bits": ("qsgd 4", bytes_at(5, 0x08), "a level beyond ±7"),
+    "a level that is none, of 2 bits": ("qsgd 2", bytes_at(5, 0b00100000), "a level beyond ±1"),
+    "a level above the highest": ("qsgd of 15 levels", bytes_at(0, 31), "a level beyond ±15"),
+    "an index outside its block": ("block-top-k", bytes_at(-3, 128, 5), "an index beyond its block of 128"),
+    "a newcomer's NaN": (EXAMPLE, first_number(NAN), "not finite"),
     "an infinite bfloat16": ("bf16", bytes_at(0, 0x80, 0x7F), "not finite"),
     "an infinite float16": ("fp16", bytes_at(0, 0x00, 0x7C), "not finite"),
     "an index twice": ("block-top-k 3 of 700 then qsgd", same_index, "indices that are not 3 ascending ones"),
@@ -149,7 +153,7 @@ FORGED = {
     "no index": ("top-1", bytes_at(-1, 0), "indices that are not 1 ascending ones below 300"),
     "two indices": ("top-1", bytes_at(-1, 3), "indices that are not 1 ascending ones below 300"),
     "an index too large": ("top-1", bytes_at(-2, 44, 2), "indices that are not 1 ascending ones below 300"),
-    "a value's NaN scale": ("top-k then int8", of_values, "the scale nan"),
+    "a value's NaN scale": ("top-k then int8", of_values, SCALE),
     "another seed": ("random-k", bytes_at(-1, 0x55), "another round or seed"),
     "another sketch": ("sketch", bytes_at(-3, 0x55), "another round or seed"),
 }
@@ -174,30 +178,24 @@ def test_another_rounds_message_is_refused(name: str) -> None:
     compressor.decode(message, torch.empty(300), RandomKey(KEY.seed, KEY.round, node=12))
 
 
-@for_each_row(("size", "count"), [(1, 1), (300, 30), (70_000, 3), (70_000, 7000), (300, 300)])
-def test_of_all_ways_to_say_indices_only_the_writers_is_read(size: int, count: int) -> None:
-    """Whatever is read is ascending and in range, and written again gives the same bytes."""
-    indices = EliasFanoEncoding(size, count)
-    random = np.random.default_rng(count)
-    right = np.sort(random.choice(size, count, replace=False)).astype(np.uint32)
-    message = np.empty(indices.bytes, np.uint8)
-    indices.write(right, message)
-    np.testing.assert_array_equal(indices.read(message), right)
-    read = 0
-    for _ in range(300):
-        forged = message.copy()
-        forged[random.integers(0, indices.bytes, 2)] ^= (1 << random.integers(0, 8, 2)).astype(np.uint8)
-        try:
-            found = indices.read(forged)
-        except MalformedMessageError:
-            continue
-        read += 1
-        assert found.max() < size
-        assert (np.diff(found.astype(np.int64)) > 0).all()
-        again = np.empty_like(forged)
-        indices.write(found, again)
-        assert again.tobytes() == forged.tobytes()
-    assert read < 300
+def test_each_tensor_has_its_own_number_of_indices() -> None:
+    by_tensor = made("top-k of tensors", SIZE)
+    of_all = build_compressor({"name": "top-k", "k": by_tensor.selector.count}, by_tensor.space)
+    with pytest.raises(MalformedMessageError, match="a tensor with too many or too few indices"):
+        by_tensor.decode(of_all.pack(drawn(SIZE), KEY), torch.empty(SIZE), KEY)
+
+
+@for_each(name=ENTRIES)
+def test_bytes_that_are_decoded_before_they_are_refused_write_nowhere_else(name: str) -> None:
+    """On a GPU the host learns of a flaw later."""
+    compressor, random = made(name, 300), np.random.default_rng(0)
+    target, memory = guarded(300, torch.float32)
+    with pytest.MonkeyPatch.context() as patched:
+        use_definitions(patched)
+        patched.setattr("decentral.compression.compressor.check_count", lambda *_: None)
+        for content in (random.bytes(compressor.message_bytes), b"\xff" * compressor.message_bytes):
+            compressor.add(target, {6: 0.5}, {6: as_message(content)}, KEY)
+    assert (torch.cat([memory[:GUARD], memory[-GUARD:]]) == 1).all()
 
 
 def test_the_error_ends_a_run_as_a_lost_neighbor_does() -> None:
@@ -221,5 +219,5 @@ def test_without_bounds_checks_the_guard_would_show() -> None:
     target, memory = guarded(7, torch.float32)
     parts = compressor.read(compressor.encode(drawn(7), compressor.allocate_message(), KEY), KEY)
     parts.indices[0] = 9
-    compressor._decode(parts, Sink(target.numpy(), np.float32(1), True), KEY)
+    compressor._decode(parts, Sink(target, 1.0), KEY)
     assert not (memory[-GUARD:] == 1).all()

@@ -2,18 +2,37 @@
 
 from itertools import cycle
 from math import sqrt
-from typing import get_args
+from typing import Any, get_args
 
 import numpy as np
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from decentral.compression import Compressor, RandomKey, Space, build_compressor
+from decentral.compression import Compressor, RandomKey, Space, build_compressor, to_section
 from decentral.compression.compressor import MalformedMessageError
-from decentral.compression.registry import COMPRESSORS
 from decentral.config.compression import Compression
+from decentral.config.registry import COMPRESSORS
 from decentral.errors import DivergedError
-from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, RANDOM, SIZE, decoded, drawn, made, same_bits
+from decentral.interface.peer import Block
+from decentral.primitives import placement
+from tests.compression.entries import (
+    DTYPES,
+    ENTRIES,
+    KEY,
+    LAYOUT,
+    LISTED,
+    RANDOM,
+    SIZE,
+    build_entry,
+    decoded,
+    drawn,
+    drawn_exactly,
+    list_results,
+    made,
+    same_bits,
+)
+from tests.primitives.definitions import use_definitions
 from tests.support.combinations import for_each, for_each_row
 
 BYTES = {  # of 5003 float32 numbers: counted by hand from each file's description of its message
@@ -62,23 +81,70 @@ BYTES = {  # of 5003 float32 numbers: counted by hand from each file's descripti
 TRIALS = 200
 
 
-def test_the_battery_has_all_compressors_and_the_configuration_too() -> None:
-    assert {options["name"] for options in ENTRIES.values()} == COMPRESSORS.keys()
-    assert BYTES.keys() == ENTRIES.keys()
-    sections = get_args(get_args(Compression)[0])
-    assert {get_args(section.model_fields["name"].annotation)[0] for section in sections} == set(COMPRESSORS)
+def test_the_configuration_has_all_compressors() -> None:
+    assert [to_section(name).name for name in COMPRESSORS] == [*COMPRESSORS]
+    assert len(get_args(get_args(Compression)[0])) == len(COMPRESSORS)
+    assert BYTES.keys() == LISTED.keys()
 
 
 @for_each(name=ENTRIES)
 def test_a_message_has_the_bytes_that_are_stated(name: str) -> None:
     compressor = made(name, SIZE)
     message = compressor.allocate_message()
-    assert (message.dtype, message.shape) == (torch.uint8, (BYTES[name],))
-    assert compressor.message_bytes == BYTES[name]
+    assert (message.dtype, message.shape) == (torch.uint8, (compressor.count_bytes(SIZE),))
+    assert compressor.message_bytes == BYTES.get(name, len(message))
     message.fill_(0xFF)
     assert compressor.encode(drawn(SIZE), message, KEY) is message
     again = compressor.encode(drawn(SIZE), compressor.allocate_message(), KEY)
     assert torch.equal(message, again), "some bytes were not written"
+    assert torch.equal(compressor.pack(drawn(SIZE), KEY), message)
+    assert same_bits(compressor.unpack(message, SIZE, KEY), decoded(compressor, drawn(SIZE)))
+
+
+@for_each(name=ENTRIES)
+def test_plain_torch_gives_the_same_bits_and_reads_nothing(name: str) -> None:
+    """It is what a GPU runs, for which the host would wait if it read a value."""
+    reads = []
+
+    class Watch(TorchDispatchMode):
+        def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if func.overloadpacket.__name__ in ("_local_scalar_dense", "equal", "nonzero", "masked_select"):
+                reads.append(func)
+            return func(*args, **(kwargs or {}))
+
+    compressor, x, h = made(name, SIZE), drawn_exactly(SIZE), drawn_exactly(SIZE, seed=1)
+    expected = list_results(compressor, x, h)
+    assert same_bits(x, drawn_exactly(SIZE))
+    with pytest.MonkeyPatch.context() as patched, Watch():
+        use_definitions(patched)
+        patched.setattr("decentral.compression.compressor.check_count", lambda *_: None)
+        found = list_results(compressor, x, h)
+    assert reads == []
+    assert all(map(same_bits, found, expected))
+
+
+@for_each(name=["bf16", "natural", "low-rank 4"])
+def test_parts_that_fit_the_cache_change_nothing(name: str) -> None:
+    compressor, x, h = made(name, SIZE), drawn(SIZE), drawn(SIZE, seed=1)
+    expected = list_results(compressor, x, h)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(placement, "CPU_PART", 488)
+        found = list_results(compressor, x, h)
+    torch.testing.assert_close(found[3:], expected[3:], rtol=0, atol=1e-4 if "rank" in name else 0)
+
+
+def test_matrices_of_one_shape_are_factorized_each_by_itself() -> None:
+    layout = tuple(Block(str(i), (20, 30), 600 * i) for i in range(3))
+    together, alone = (build_compressor("low-rank", Space(600 * n, torch.float64, layout[:n])) for n in (3, 1))
+    x, memory = drawn(1800, torch.float64), together.init_memory(KEY)
+    memories = memory.clone().view(3, -1)
+    expected = [
+        alone.encode(part, alone.allocate_message(), KEY, own)
+        for part, own in zip(x.view(3, -1), memories, strict=True)
+    ]
+    found = together.encode(x, together.allocate_message(), KEY, memory)
+    torch.testing.assert_close(found.view(torch.float64), torch.cat(expected).view(torch.float64))
+    torch.testing.assert_close(memory, memories.view(-1))
 
 
 @for_each(name=ENTRIES)
@@ -145,9 +211,9 @@ def test_sums_over_all_rounds_are_in_float64(name: str) -> None:
 def test_delta_and_omega_are_as_stated(name: str, size: int) -> None:
     """The mean over many rounds of |C(x) - x|^2 / |x|^2, and of C(x) where it is unbiased, within 5 standard errors."""
     layout = tuple(LAYOUT_1500) if size == 1500 else ()
-    compressor = build_compressor(ENTRIES[name], Space(size, torch.float64, layout))
+    compressor = build_entry(name, Space(size, torch.float64, layout))
     x = drawn(size, torch.float64, seed=2)
-    trials = TRIALS if name in RANDOM else 2  # of the others all rounds are alike
+    trials = TRIALS if name in RANDOM or name not in LISTED else 2  # of the others all rounds are alike
     rounds = torch.stack([decoded(compressor, x, RandomKey(1, round, 0)) for round in range(trials)])
     errors = (rounds - x).square().sum(dim=1) / x.square().sum()
     mean, slack = float(errors.mean()), 5 * float(errors.std()) / sqrt(TRIALS) + 1e-12
@@ -206,6 +272,8 @@ def test_randomness_is_of_the_key_alone(name: str) -> None:
     }
     for (round, node), once in reversed(by_key.items()):
         assert same_bits(decoded(compressor, x, RandomKey(1, round, node)), once)
+    if name not in LISTED:
+        return
     is_random = name in RANDOM
     assert is_random != torch.equal(by_key[0, 0], by_key[5, 0])
     is_shared = compressor.is_linear or not is_random
@@ -277,9 +345,8 @@ def test_a_message_may_lie_anywhere_and_a_dry_run_has_none(name: str) -> None:
 def test_a_vector_of_another_space_is_refused(name: str) -> None:
     compressor = made(name, 64)
     for x in (torch.zeros(65), torch.zeros(64, dtype=torch.float64), torch.zeros(128)[::2]):
-        if "16" not in name or (x.dtype == torch.float32 and x.is_contiguous()):
-            with pytest.raises(ValueError, match="was made for"):
-                compressor.encode(x, compressor.allocate_message(), KEY)
+        with pytest.raises(ValueError, match="was made for"):
+            compressor.encode(x, compressor.allocate_message(), KEY)
     with pytest.raises(MalformedMessageError, match="a message of"):
         compressor.decode(torch.zeros(compressor.message_bytes + 1, dtype=torch.uint8), torch.zeros(64), KEY)
 

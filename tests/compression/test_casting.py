@@ -9,8 +9,8 @@ import torch
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.compression import RandomKey, Space, build_compressor
 from decentral.errors import ConfigError, DivergedError
-from decentral.interface.fused import add_bfloat16
-from decentral.interface.fused_loops import CHUNK
+from decentral.primitives.loops.chunks import CHUNK
+from decentral.primitives.weighted_sum import add_weighted_
 from tests.algorithms.contract.problems import Quadratics, flat, graph
 from tests.algorithms.contract.runs import sgd, simulate
 from tests.support.combinations import for_each, for_each_row
@@ -25,7 +25,7 @@ def test_a_fused_sum_is_the_plain_one(dtype: torch.dtype, size: int, count: int)
     expected = x.clone()
     for weight, vector in zip(weights, vectors, strict=True):
         expected = expected + vector.to(dtype) * weight
-    add_bfloat16(x, weights, vectors)
+    add_weighted_(x, weights, vectors)
     assert torch.equal(x, expected)
 
 
@@ -33,7 +33,7 @@ def test_every_number_of_the_format_is_decoded() -> None:
     """Subnormals, infinities, signed zeros: all 65,536 patterns."""
     patterns = torch.arange(-(1 << 15), 1 << 15, dtype=torch.int32).to(torch.int16).view(torch.bfloat16)
     x = torch.zeros(1 << 16)
-    add_bfloat16(x, [1.0], [patterns])
+    add_weighted_(x, [1.0], [patterns])
     np.testing.assert_array_equal(x.numpy(), patterns.float().numpy())
 
 

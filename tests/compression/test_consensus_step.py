@@ -15,12 +15,14 @@ import torch
 from decentral.compression import Space, build_compressor, to_section
 from decentral.compression.consensus_step import GRID, count_steps, find_consensus_step
 from decentral.compression.reduced_space import ReducedCompression, estimate_contraction, reduce_compression
+from decentral.compression.stacking import stack_compressor
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
-from tests.support.combinations import for_each_row
+from tests.compression.entries import EXAMPLE, decoded, drawn, made
+from tests.support.combinations import for_each, for_each_row
 
 TOP = {"name": "top-k", "fraction": 0.01}
 RANDOM = {"name": "random-k", "fraction": 0.01, "shared": False}
@@ -65,6 +67,22 @@ def test_it_is_a_search_of_the_whole_grid() -> None:
         np.testing.assert_allclose(
             trial.remaining_errors[:4], expected[trial.gamma][: len(trial.remaining_errors)][:4], rtol=0.01
         )
+
+
+@for_each(name=["bf16", "sign", "top-k then sign", "random-k", "threshold", "int8 to the nearest, blocks of 100"])
+def test_the_nodes_are_compressed_together_as_each_is_alone(name: str) -> None:
+    alone, x = made(name, 250), drawn(750)
+    together = stack_compressor(alone, 3)
+    assert torch.equal(decoded(together, x), torch.cat([decoded(alone, part) for part in x.view(3, -1)]))
+
+
+def test_a_compressor_that_cannot_be_stacked_is_searched_node_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    together = find_consensus_step(ring(3), {"name": "sign"}, WIDE)
+    assert stack_compressor(made(EXAMPLE, 250), 3) is None
+    monkeypatch.setattr("decentral.compression.consensus_step.stack_compressor", lambda *_: None)
+    alone = find_consensus_step(ring(3), {"name": "sign"}, WIDE)
+    assert alone.gamma == together.gamma
+    assert alone.trials[0].remaining_errors[0] == pytest.approx(together.trials[0].remaining_errors[0], rel=1e-3)
 
 
 def test_every_process_finds_the_same() -> None:
@@ -123,11 +141,11 @@ def test_a_count_is_scaled_with_the_numbers(section: dict[str, Any], size: int, 
 
 
 def test_what_does_not_depend_on_the_count_stays() -> None:
-    for name in ("sign", "int8", "block-top-k", "natural"):
+    for name, size in {"sign": 1000, "int8": 1000, "block-top-k": 7 * 128, "natural": 1000}.items():
         made = found({"name": name}, 10**6)
         assert (made.section.model_dump(), made.space.size, made.scale) == (
             to_section({"name": name}).model_dump(),
-            1000,
+            size,
             1.0,
         )
 
@@ -164,9 +182,9 @@ def test_options_that_exclude_each_other(section: dict[str, Any], message: str) 
         build_compressor(section, WIDE)
 
 
-def test_a_sketch_has_the_same_share_of_sums() -> None:
+def test_a_sketch_counts_as_shared_random_k_of_the_same_share() -> None:
     made = found({"name": "sketch", "fraction": 0.0625}, 10**6)
-    assert int(made.space.size * made.section.fraction) == 62
+    assert (made.section.name, made.section.shared, made.section.k) == ("random-k", True, 62)
 
 
 def test_a_small_matrix_stays_and_of_large_ones_that_of_which_least_is_sent_decides() -> None:

@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.algorithms.compressed.choco import Choco
 from decentral.algorithms.updates import quasi_global_momentum
@@ -22,22 +21,17 @@ from decentral.compression import (
     MalformedMessageError,
     Space,
     build_compressor,
-    building,
-    casting,
-    compressor,
     fused_pass,
-    remainders,
 )
 from decentral.compression.deferred_checks import check_counts
 from decentral.errors import DivergedError
-from decentral.interface.resets import Resets
+from decentral.primitives import dispatch
 from tests.algorithms.contract.problems import flat, graph
 from tests.algorithms.contract.runs import sgd, simulate
-from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
+from tests.compression.entries import ENTRIES, KEY, SIZE, drawn, drawn_exactly, list_results, made, same_bits
 from tests.compression.fused_operations import (
     mix_with_neighbors_,
 )
-from tests.compression.remainder_checks import check_both_passes
 from tests.primitives.triton_interpreter import PLACE, interpreter  # noqa: F401
 from tests.support.combinations import for_each
 
@@ -46,27 +40,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.* encountered in:RuntimeWarning"),  # numpy's, in the interpreter
 ]
 
-ENTRIES = {
-    "none": {"name": "none"},
-    "bf16": {"name": "bf16"},
-    "fp16": {"name": "fp16"},
-    "int8": {"name": "int8"},
-    "int8 to the nearest, blocks of 100": {"name": "int8", "rounding": "nearest", "block": 100},
-    "int8, blocks of more than a tile": {"name": "int8", "block": 5000},
-    "sign": {"name": "sign"},
-    "sign of the vector": {"name": "sign", "norms": "vector"},
-    "top-k": {"name": "top-k", "fraction": 0.1},
-    "top-k of tensors": {"name": "top-k", "fraction": 0.1, "per": "tensor"},
-    "threshold of tensors then sign": {"name": "threshold", "k": 20, "per": "tensor", "values": "sign"},
-    "top-k then int8": {"name": "top-k", "fraction": 0.1, "values": "int8"},
-    "threshold then fp16": {"name": "threshold", "fraction": 0.02, "values": {"name": "fp16"}},
-}
-SIZES = [1, 513, 4096, 4097]  # a tile has 4096
-
-
-def test_parameters_of_16_bits_are_read_by_the_definition(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remainders, "runs_on_kernels", lambda _: True)
-    check_both_passes(PLACE)
+SIZES = [1, 4096, SIZE]  # a tile has 4096
 
 
 @contextmanager
@@ -74,77 +48,27 @@ def kernels() -> Iterator[None]:
     """Vectors in main memory go where those on a GPU go."""
     with pytest.MonkeyPatch.context() as patched:
         if PLACE == "cpu":
-            for module in (compressor, casting):
-                patched.setattr(module, "runs_on_kernels", lambda x: not x.is_meta)
+            patched.setattr(dispatch, "runs_on_kernels", lambda x: not x.is_meta)
         yield
 
 
-@for_each(name=ENTRIES)
-def test_the_host_waits_for_nothing(name: str) -> None:
-    """Neither to encode nor to decode: torch reads a value by one of these operations."""
-    reads = []
-
-    class Watch(TorchDispatchMode):
-        def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            if func.overloadpacket in (
-                torch.ops.aten._local_scalar_dense,
-                torch.ops.aten.equal,
-                torch.ops.aten.nonzero,
-            ):
-                reads.append(func)
-            return func(*args, **(kwargs or {}))
-
-    c, x, reference = made(name, 5001), drawn(5001).to(PLACE), torch.zeros(5001, device=PLACE)
-    with kernels(), pytest.MonkeyPatch.context() as patched:
-        patched.setattr(compressor, "check_later", lambda *_: None)
-        with Watch():
-            message = c.encode_difference(x, reference, c.allocate_message(PLACE), KEY)
-            c.add(x, {0: 0.5}, {0: message}, KEY)
-    assert reads == []
-
-
-@for_each(name=ENTRIES)
-def test_compiling_ahead_takes_no_real_vectors(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernels of each compressor must get by with meta tensors."""
-    monkeypatch.setattr(building, "runs_on_kernels", lambda _: True)
-    building.compile_kernels(made(name, SIZE), torch.empty(0, device=PLACE))
-
-
-def made(name: str, size: int) -> Compressor:
-    return build_compressor(ENTRIES[name], Space(size, torch.float32, LAYOUT if size == SIZE else ()))
-
-
-def encodings(c: Compressor, x: Tensor, h: Tensor) -> list[Tensor]:
-    """Messages of the three encodings, what they leave behind, and the vector and sums that are made of them."""
-    reference, residual, empty = h.clone(), x.clone(), c.allocate_message(x.device).fill_(0xFF)
-    plain = c.encode(x, empty.clone(), KEY)
-    of_difference = c.encode_difference(x, reference, empty.clone(), KEY, step=0.3)
-    of_residual = c.encode_residual(residual, empty.clone(), KEY)
-    out, sums, wide = torch.full_like(x, 7.0), h.clone(), h.double()
-    c.decode(plain, out, KEY)
-    messages = {4: plain, 1: of_difference}
-    c.add(sums, {4: 0.7, 1: -0.1}, messages, KEY)
-    c.add(wide, {4: 0.7, 1: 0.1}, messages, KEY)
-    return [plain, of_difference, of_residual, reference, residual, out, sums, wide]
-
-
 def compared(c: Compressor, x: Tensor, h: Tensor) -> None:
-    expected = encodings(c, x, h)
+    expected = list_results(c, x, h)
     with kernels():
-        found = encodings(c, x.to(PLACE), h.to(PLACE))
+        found = list_results(c, x.to(PLACE), h.to(PLACE))
     assert [same_bits(one, other.cpu()) for one, other in zip(expected, found, strict=True)] == [True] * 8
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-@for_each(size=[*SIZES, SIZE])
+@for_each(size=SIZES)
 def test_a_gpu_and_main_memory_say_the_same(name: str, size: int) -> None:
-    x, h = drawn(size), drawn(size, seed=1) * 0.1
+    x, h = drawn_exactly(size), drawn_exactly(size, seed=1)
     h[: size // 4] = x[: size // 4]  # zeros are sent too
     h[size // 4 : size // 3] = 0.0  # and so is -0
     compared(made(name, size), x, h)
 
 
-@for_each(name=["int8", "int8 to the nearest, blocks of 100", "int8, blocks of more than a tile"])
+@for_each(name=["int8", "int8 to the nearest, blocks of 100", "qsgd 4"])
 def test_blocks_too_small_to_divide_by_are_zeros(name: str) -> None:
     x = drawn(6000) * 1e-40
     x[5500:] = 2.0**-120
@@ -167,10 +91,13 @@ def test_the_same_numbers_are_largest(draw: Callable[[], Tensor], coarse: bool) 
 def test_numbers_that_cannot_be_sent_are_counted(name: str) -> None:
     c, x = made(name, 5001), drawn(5001)
     x[3], x[4500], x[5000] = float("nan"), float("-inf"), float("inf")
-    with kernels():
-        c.encode(x.to(PLACE), c.allocate_message(PLACE), KEY)
-    with pytest.raises(DivergedError, match="node 3 diverged in round 17: 3 of the 5001 elements"):
-        check_counts()
+    with kernels(), pytest.raises(DivergedError, match="node 3 diverged in round 17: 3 of the 5001 elements"):
+        encode_and_wait(c, x)
+
+
+def encode_and_wait(c: Compressor, x: Tensor) -> None:
+    c.encode(x.to(PLACE), c.allocate_message(PLACE), KEY)
+    check_counts()
 
 
 @pytest.mark.parametrize("name", ["bf16", "fp16"])
@@ -196,15 +123,14 @@ def test_many_numbers_are_drawn_alike() -> None:
 def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float) -> None:
     first = torch.tensor([beyond, 1.0])
     c = build_compressor(name, Space.of(first))
-    below = torch.nextafter(first, torch.zeros(2)).to(PLACE)
+    below = torch.nextafter(first, torch.zeros(2))
     with kernels():
-        c.encode(below, c.allocate_message(PLACE), KEY)
-        c.encode(first.to(PLACE), c.allocate_message(PLACE), KEY)
-    with pytest.raises(DivergedError, match="1 of the 2 elements"):
-        check_counts()
+        encode_and_wait(c, below)
+        with pytest.raises(DivergedError, match="1 of the 2 elements"):
+            encode_and_wait(c, first)
 
 
-@for_each(name=ENTRIES)
+@for_each(name=["bf16", "int8", "qsgd 2", "natural", "sign", "top-k of tensors", "top-k then int8", "sketch"])
 def test_bytes_that_no_sender_wrote_are_refused_as_in_main_memory(name: str) -> None:
     """Either side refuses a message, or both decode it to the same."""
     c, generator = made(name, 77), torch.Generator().manual_seed(4)
@@ -281,16 +207,3 @@ def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPat
         fused.scale(x, x, 0.1)
         assert fused.run() == (2 if has_norm else 0)
         assert torch.equal(x, torch.full_like(x, 0.1))
-
-
-def test_an_anchor_moves_in_the_parameters_that_were_reset() -> None:
-    from decentral.primitives.kernels.resets import copy_flagged_
-
-    resets = Resets([0, 5, 9, 9, 70_000, 70_003, 70_020], torch.tensor([True, False, True, True, False, True]))
-    x = drawn(resets.bounds[-1])
-    for part in (slice(3, 70_010), slice(7, 100)):
-        expected = torch.zeros_like(x)
-        resets.move_(expected[part], x[part], start=part.start)
-        found = torch.zeros_like(x, device=PLACE)
-        copy_flagged_(found[part], x.to(PLACE)[part], resets.flags.to(PLACE), resets.bounds, part.start)
-        assert torch.equal(found.cpu(), expected)

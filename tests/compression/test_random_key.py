@@ -1,14 +1,15 @@
 """Streams: the same in every process, others for other keys, and no two of them alike."""
 
 import numpy as np
+import torch
 
-from decentral.compression.random_key import RandomKey, halves, random_bits, random_bits_16
+from decentral.compression.random_key import RandomKey
+from decentral.primitives.random_words import draw_bits_, draw_uniform
 from tests.support.combinations import for_each
 
 
 def numbers(key: int, count: int = 4096) -> np.ndarray:
-    low, high = halves(key)
-    return np.array([random_bits(low, high, np.uint32(i)) for i in range(count)], np.uint32)
+    return draw_bits_(torch.empty(count, dtype=torch.int64), 32, key).numpy()
 
 
 def test_streams_do_not_change_between_versions() -> None:
@@ -16,7 +17,7 @@ def test_streams_do_not_change_between_versions() -> None:
     key = RandomKey(seed=1, round=2, node=3)
     assert (key.node_stream, key.shared_stream) == (0xC313915189C4EC21, 0x8DE7FC4146FDCF0A)
     assert numbers(key.node_stream, 3).tolist() == [540351060, 1947895655, 2220283152]
-    assert random_bits_16(*halves(key.node_stream), np.uint32(1)) == 1947895655 >> 16
+    assert draw_uniform(torch.empty(2), key.node_stream)[1] == (1947895655 >> 8) / 2**24
 
 
 def test_streams_of_other_keys_are_others() -> None:

@@ -1,10 +1,10 @@
-"""The compiled passes decode to what plain NumPy computes: bit for bit, but where a sum's order may show."""
+"""The compressors decode to what plain NumPy computes: bit for bit, but where a sum's order may show."""
 
 import numpy as np
 import torch
 
 from decentral.compression.low_rank import LowRank
-from tests.compression.entries import DTYPES, ENTRIES, KEY, SIZE, decoded, drawn, made
+from tests.compression.entries import DTYPES, ENTRIES, KEY, LISTED, SIZE, decoded, drawn, made
 from tests.compression.reference import decoded as plainly
 from tests.support.combinations import for_each
 
@@ -12,7 +12,7 @@ NORMS = ("sign", "qsgd")
 """Their norms are sums, whose last bit may be another in another order; in float32, mostly not."""
 
 
-@for_each(name=ENTRIES, size=[1, 2, 7, 1024, SIZE], dtype=DTYPES)
+@for_each(name=LISTED, size=[1, 2, 7, 1024, SIZE], dtype=DTYPES)
 def test_a_message_decodes_to_what_the_equations_say(name: str, size: int, dtype: torch.dtype) -> None:
     compressor, x = made(name, size, dtype), drawn(size, dtype)
     found, expected = decoded(compressor, x).numpy(), plainly(compressor, x.numpy(), KEY)

@@ -9,6 +9,7 @@ from decentral.primitives.bits import count_packed_bytes, pack_bits, unpack_bits
 from decentral.primitives.hops import decode_pieces_, encode_pieces_
 from decentral.primitives.norms import measure_norms_
 from decentral.primitives.sweep import sweep
+from tests.primitives.compressor_cases import COMPRESSOR_CASES
 from tests.primitives.sweep_cases import list_sweeps
 from tests.primitives.tree_cases import list_decodings, list_encodings, list_measurements
 
@@ -40,5 +41,6 @@ CASES: dict[Any, Callable[[], Cases]] = {
     encode_pieces_: list_encodings,
     decode_pieces_: list_decodings,
     sweep: list_sweeps,
+    **COMPRESSOR_CASES,
 }
 """For each primitive, a function that yields the same new arguments in each call."""

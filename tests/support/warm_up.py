@@ -10,15 +10,15 @@ from importlib import import_module
 import torch
 
 from decentral import compression
-from decentral.compression.registry import COMPRESSORS
-from decentral.interface import fused
+from decentral.config.registry import COMPRESSORS
+from decentral.primitives import weighted_sum
 from decentral.primitives.warm_up import load_sweep_loop, load_tree_loops
 
 LATE_IMPORTS = ("torch._dynamo", "torch.distributed.checkpoint", "torch.distributed.fsdp", "torch.distributed.run")
 
 if __name__ == "__main__":
-    for dtype in fused.DTYPES:
-        fused.warm_up(dtype)
+    for dtype in weighted_sum.DTYPES:
+        weighted_sum.warm_up(dtype)
     for name in COMPRESSORS:
         compression.warm_up(compression.to_section(name), torch.float32)
     for dtype in (torch.float32, torch.float64):

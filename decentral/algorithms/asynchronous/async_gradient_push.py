@@ -55,8 +55,8 @@ from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMe
 from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
 from decentral.algorithms.sixteen_bits import SixteenBits, describe_rounded, round_vector, widen
 from decentral.errors import ConfigError
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import FINAL_PUSH, Arrival, Payload, Peer
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum

@@ -22,8 +22,6 @@ from decentral.compression import (
     RandomKey,
     Space,
     build_compressor,
-    check_gpu_support,
-    compile_kernels,
     to_section,
     warm_up,
 )
@@ -86,13 +84,10 @@ class CompressedMean:
 
     def prepare_message(self, device: torch.device) -> tuple[Tensor, Tensor | None]:
         """Compile the compressor; return an empty message and the compressor's memory between messages."""
-        if device.type not in ("cpu", "meta"):
-            check_gpu_support(self.section, self.compressor, device)
         message = self.compressor.allocate_message(device)
         if device.type != "meta":
-            compile_kernels(self.compressor, message)
             warm_up(self.section, self.compressor.space.dtype, device=device)
-        return message, self.compressor.init_memory(self.key)
+        return message, self.compressor.init_memory(self.key, device)
 
     def require_contractive(self, method: str) -> None:
         """Raise ConfigError if C(x) may be farther from x than 0 is."""

@@ -22,8 +22,8 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
 from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Peer
+from decentral.primitives.weighted_sum import discard_rounding
 
 
 @dataclass(slots=True)

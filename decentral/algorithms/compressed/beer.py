@@ -39,8 +39,8 @@ from decentral.algorithms.mixers.mixer import ConsensusStep
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
 from decentral.interface.algorithm import State, buffer
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import Peer, Ticket
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.stochastic_matrices import MatrixKind
 
 

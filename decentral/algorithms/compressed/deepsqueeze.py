@@ -45,7 +45,7 @@ class Squeezed(Rounded):
 
     def init(self, x: Tensor, peer: Peer) -> Any:
         compressor = build_contractive_compressor(self.compression, x, peer)
-        memory = compressor.init_memory(RandomKey(peer.seed, 0, peer.node))
+        memory = compressor.init_memory(RandomKey(peer.seed, 0, peer.node), x.device)
         return SqueezeState(torch.zeros_like(x), compressor.allocate_message(x.device), memory)
 
     def encode(self, state: Any, x: Tensor, peer: Peer) -> Payload:

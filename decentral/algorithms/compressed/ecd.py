@@ -69,7 +69,7 @@ class ECD(CompressedMethod):
             local=self.local.bind(x, peer.layout),
             estimate=x.clone(),
             packed=compressor.allocate_message(x.device),
-            memory=compressor.init_memory(RandomKey(peer.seed, 0, peer.node)),
+            memory=compressor.init_memory(RandomKey(peer.seed, 0, peer.node), x.device),
             ahead=torch.zeros_like(x),
         )
 
@@ -106,7 +106,7 @@ class ECD(CompressedMethod):
         row, before = peer.row(), (state.ahead if state.has_last_model else x).clone()
         for j in sorted(row.weights.keys() - edges.keys()):
             edges[j] = EdgeEstimate(
-                before.clone(), state.packed.clone(), compressor.init_memory(key), 2 if peer.round else 1
+                before.clone(), state.packed.clone(), compressor.init_memory(key, x.device), 2 if peer.round else 1
             )
         weighted_sum(row.weights, {j: edge.model for j, edge in edges.items()}, out=state.estimate)
         state.local.step(gradient)

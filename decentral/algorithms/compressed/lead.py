@@ -43,9 +43,9 @@ from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.distance_meter import sum_neighbor_weights
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import LossAndGradient, Peer
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.stochastic_matrices import MatrixKind
 
 FOUR_BITS = QSGD(name="qsgd", bits=4, norm="inf", block=512)

@@ -29,8 +29,6 @@ from decentral.compression import (
     RandomKey,
     Space,
     build_compressor,
-    check_gpu_support,
-    compile_kernels,
     to_section,
     warm_up,
 )
@@ -51,7 +49,7 @@ class PublicCopy:
     @classmethod
     def of(cls, v: Tensor, compressor: Compressor, peer: Peer) -> "PublicCopy":
         """Return the initial copies from `v: (d,)`, which must be the same at every node, such as zeros."""
-        memory = compressor.init_memory(RandomKey.of(peer))
+        memory = compressor.init_memory(RandomKey.of(peer), v.device)
         return cls(v.clone(), v.clone(), compressor.allocate_message(v.device), memory)
 
     def encode_messages(
@@ -125,7 +123,7 @@ class EdgeCopies:
         for j in to:
             if j not in self.own:
                 self.own[j], self.theirs[j] = self.start.clone(), self.start.clone()
-                self.sent[j], self.memory[j] = self.packed.clone(), compressor.init_memory(key)
+                self.sent[j], self.memory[j] = self.packed.clone(), compressor.init_memory(key, self.packed.device)
             compressor.encode_difference(v, self.own[j], self.sent[j], key, step=step, memory=self.memory[j])
         return {j: (self.sent[j],) for j in to}
 
@@ -198,10 +196,7 @@ def build_compiled_compressor(
     """Build and compile a compressor, whatever its properties."""
     section = to_section(compression)
     compressor = build_compressor(section, Space.of(x, peer.layout))
-    if not (x.is_cpu or x.is_meta):
-        check_gpu_support(section, compressor, x.device)
     if not x.is_meta:
-        compile_kernels(compressor, x)
         warm_up(section, x.dtype, sum_dtype, x.device)
     return compressor
 

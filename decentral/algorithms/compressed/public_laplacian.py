@@ -36,7 +36,7 @@ class PublicLaplacian:
     @classmethod
     def of(cls, v: Tensor, compressor: Compressor, peer: Peer, index: int = 0) -> "PublicLaplacian":
         """Return the initial copy from `v: (d,)`, which must be the same at every node, such as zeros."""
-        memory = compressor.init_memory(RandomKey.of(peer, index))
+        memory = compressor.init_memory(RandomKey.of(peer, index), v.device)
         return cls(v.clone(), correction_buffer(v), compressor.allocate_message(v.device), memory, index)
 
     def encode_message(self, v: Tensor, compressor: Compressor, peer: Peer, step: float = 1.0) -> Tensor:

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Payload, Peer, weighted_sum
+from decentral.primitives.weighted_sum import discard_rounding
 
 
 def weigh_step_(before: Tensor, after: Tensor, weight: Tensor) -> Tensor:

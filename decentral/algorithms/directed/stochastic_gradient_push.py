@@ -47,9 +47,9 @@ from torch import Tensor
 from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum
 from decentral.topology.topology import Topology

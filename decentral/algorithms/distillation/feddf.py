@@ -31,9 +31,9 @@ from decentral.algorithms.distillation.distillation_method import (
     Predict,
     compute_divergence,
 )
-from decentral.interface.fused import discard_rounding
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
+from decentral.primitives.weighted_sum import discard_rounding
 
 MAX_GRADIENT_NORM = 5.0
 

@@ -51,10 +51,10 @@ from decentral.config.resolved_methods import label_words
 from decentral.config.section import Section
 from decentral.errors import ConfigError, locate_at
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Part
 from decentral.interface.optimizer import NodeOptimizer
 from decentral.interface.peer import LossAndGradient, Payload, Peer
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.extra_gossip import ExtraGossip
 from decentral.topology.mixing import Row
 from decentral.topology.topology import Topology

@@ -41,7 +41,7 @@ class Masked(Rounded):
 
     def init(self, x: Tensor, peer: Peer) -> RoundedState:
         if not x.is_meta:  # top-k has the same compiled functions
-            warm_up(to_section({"name": "top-k", "values": to_section(self.compression).name}), x.dtype)
+            warm_up(to_section({"name": "top-k", "values": to_section(self.compression).name}), x.dtype, None, x.device)
         return RoundedState(self.build_compressor(Space.of(x, peer.layout)).allocate_message(x.device))
 
     def add_(self, state: RoundedState, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:

@@ -26,10 +26,10 @@ from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import to_section
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.nn.permutation_search import invert
 from decentral.nn.weight_matching import WeightMatching
+from decentral.primitives.weighted_sum import discard_rounding
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -41,9 +41,9 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, Ticket, first_tensors, weighted_sum
+from decentral.primitives.weighted_sum import discard_rounding
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_relay_sum
 from decentral.topology.topology import Topology

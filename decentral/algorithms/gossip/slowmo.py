@@ -28,9 +28,9 @@ from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import buffer
-from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits
 from decentral.interface.peer import Peer
+from decentral.primitives.weighted_sum import discard_rounding
 
 NEVER = 2**62
 

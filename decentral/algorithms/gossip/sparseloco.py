@@ -107,7 +107,7 @@ class SparseLoCo(Algorithm):
             anchor=anchor,
             rest=buffer(x),
             packed=compressor.allocate_message(x.device),
-            memory=compressor.init_memory(RandomKey.of(peer)),
+            memory=compressor.init_memory(RandomKey.of(peer), x.device),
             copies=kind.of(anchor, compressor, peer),
             is_new=peer.survives,
         )

@@ -16,7 +16,6 @@ ICLR), with the mean over neighbors instead of the mean over all nodes.
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
@@ -25,9 +24,10 @@ from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import RandomKey
-from decentral.compression.random_k import draw_indices
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Peer, Ticket
+from decentral.primitives.random_words import place_stream
+from decentral.primitives.selection import Part, draw_indices
 
 
 @dataclass(slots=True)
@@ -60,8 +60,8 @@ class RandomPart(Mixer):
 
     def _select_part(self, state: PartState, x: Tensor, peer: Peer) -> Tensor:
         """Copy the numbers at S_k to `state.part`, and return S_k."""
-        drawn = draw_indices(x.numel(), state.part.numel(), RandomKey.of(peer).shared_stream)
-        indices = torch.from_numpy(drawn.astype(np.int64)).to(x.device)
+        stream = place_stream(RandomKey.of(peer).shared_stream, x.device)
+        indices = draw_indices(stream, (Part(0, x.numel(), state.part.numel()),))
         torch.index_select(x, 0, indices, out=peer.meter.mark(state.part))
         return indices
 

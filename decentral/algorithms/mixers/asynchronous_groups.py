@@ -8,9 +8,9 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.errors import ConfigError
-from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import NOTHING, Guarantee
 from decentral.interface.peer import Payload, Peer
+from decentral.primitives.weighted_sum import discard_rounding
 from decentral.topology.topology import Topology
 
 

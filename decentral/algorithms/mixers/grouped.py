@@ -11,10 +11,10 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Block, Layout, Payload, Peer
 from decentral.interface.resets import ResetLog
+from decentral.primitives.weighted_sum import discard_rounding
 from decentral.topology.mixing import Row
 from decentral.topology.topology import Topology
 

@@ -3,15 +3,16 @@
 from dataclasses import dataclass
 from functools import cached_property
 
-import numpy as np
 import torch
 
 from decentral.compression.compressor import Source, Space
 from decentral.compression.random_key import RandomKey
+from decentral.compression.sparse import Selection
 from decentral.compression.top_k import EliasFanoSelector
-from decentral.compression.top_k_selection import Selection
 from decentral.interface.peer import split_vector
 from decentral.nn.dynamic_pruning import DynamicPruning
+from decentral.primitives.ranges import count_nonfinite
+from decentral.primitives.selection import find_set
 
 
 @dataclass(frozen=True)
@@ -31,12 +32,11 @@ class PruningMask(EliasFanoSelector):
         return 0.0  # a small tensor may be pruned whole
 
     def select(self, source: Source, key: RandomKey) -> Selection:  # noqa: ARG002
-        values = source.x - source.reference if source.reference.size else source.x
-        x = torch.from_numpy(values)
-        kept = torch.ones_like(x, dtype=torch.bool)
-        weights = split_vector(x, self.space.layout)
+        values = source.load()
+        kept = torch.ones_like(values, dtype=torch.bool)
+        weights = split_vector(values, self.space.layout)
         parts = split_vector(kept, self.space.layout)
         for name, mask in self.pruning.compute_masks(weights, self.pruning.amount).items():
             parts[name].copy_(mask)
-        indices = np.flatnonzero(kept.numpy()).astype(np.uint32)
-        return Selection(indices, values[indices], int(np.count_nonzero(~np.isfinite(values))))
+        indices = find_set(kept, self.count)
+        return Selection(indices, values[indices], count_nonfinite(values))

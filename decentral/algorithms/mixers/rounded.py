@@ -19,7 +19,6 @@ from decentral.compression import (
     RandomKey,
     Space,
     build_compressor,
-    compile_kernels,
     to_section,
     warm_up,
 )
@@ -54,7 +53,6 @@ class Rounded(MessageMixer):
     def init(self, x: Tensor, peer: Peer) -> RoundedState:
         compressor = self.build_compressor(Space.of(x, peer.layout))
         if not x.is_meta:
-            compile_kernels(compressor, x)
             warm_up(to_section(self.compression), x.dtype, device=x.device)
         return RoundedState(compressor.allocate_message(x.device))
 

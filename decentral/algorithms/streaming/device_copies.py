@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from decentral.compression.fused_pass import begin_pass
-from decentral.interface.fused import is_fusible
+from decentral.primitives.loops.chunks import are_flat
 
 _LEAST_FUSED = 1 << 17  # numbers; for fewer, two operations of torch are faster
 BUFFER_SHARE = 1 / 6
@@ -52,7 +52,7 @@ class DirectCopies:
         """
         for memory, changed, fetched in moves:
             is_large = len(memory) >= _LEAST_FUSED
-            if is_large and changed is not None and fetched is not None and is_fusible([changed, memory]):
+            if is_large and changed is not None and fetched is not None and are_flat(changed, memory):
                 fused = begin_pass(memory, torch.get_num_threads())
                 fused.add_(changed, memory)
                 fused.scale(memory, fetched)

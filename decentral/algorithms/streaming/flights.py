@@ -22,6 +22,7 @@ from decentral.compression.stream_codes import CODES
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
 from decentral.interface.resets import ResetPhase
 from decentral.primitives.dispatch import runs_on_kernels
+from decentral.primitives.flagged_copy import copy_flagged_
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
 """Takes the place of an exchange in which the node has no part, since all nodes must count the same exchanges."""
@@ -130,8 +131,6 @@ class Averaging:
         rounds = range(momentum.rounds.get(part.start, 0), self._peer.round)
         resets = self._peer.resets.find(rounds, ResetPhase.BEFORE_STEP)
         if resets.flags is not None and runs_on_kernels(snapshot):
-            from decentral.primitives.kernels.resets import copy_flagged_
-
             copy_flagged_(momentum.anchor[part], snapshot, resets.flags, resets.bounds, part.start)
         else:
             resets.move_(momentum.anchor[part], snapshot, start=part.start)

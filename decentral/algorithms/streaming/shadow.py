@@ -21,7 +21,6 @@ from decentral.algorithms.streaming.allocation import VectorPool
 from decentral.algorithms.streaming.device_copies import CopyEvent, DirectCopies, GPUCopies, Move
 from decentral.algorithms.streaming.due_fragments import DueFragments
 from decentral.compression.fused_pass import FusedPass, Vector, begin_pass
-from decentral.compression.gpu_dispatch import is_on_gpu
 from decentral.compression.stream_codes import CODES
 from decentral.interface.algorithm import Transient
 from decentral.interface.huge_pages import create_zeros
@@ -235,3 +234,8 @@ class Shadow(Transient):
         for fragment, snapshot in list(self._under_way.items()):
             if snapshot.arrival is not None and snapshot.arrival.query():
                 self._snapshots[fragment] = self._under_way.pop(fragment)
+
+
+def is_on_gpu(x: Tensor) -> bool:
+    """True if a vector is in the memory of a GPU."""
+    return x.is_cuda

@@ -44,9 +44,9 @@ from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, weighted_sum
+from decentral.primitives.placement import find_widest_dtype
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology

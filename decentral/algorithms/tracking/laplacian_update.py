@@ -16,9 +16,9 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from decentral.interface.double_precision import find_widest_dtype
-from decentral.interface.fused import add_weighted_differences, is_fusible
 from decentral.interface.peer import Payload, Peer
+from decentral.primitives.placement import find_widest_dtype
+from decentral.primitives.weighted_sum import add_weighted_, once_warm
 
 
 def correction_buffer(x: Tensor) -> Tensor:
@@ -72,17 +72,11 @@ def add_laplacian_(
         return total
     weights = [(j, share * weight) for j, weight in sorted(peer.row().weights.items()) if j != peer.node]
     vectors = [received[j][index] for j, _ in weights]
-    if is_fusible([x, *vectors]) and is_fusible([total]):
-        add_weighted_differences(total, x, [weight for _, weight in weights], vectors)
-        return total
-    for (_, weight), vector in zip(weights, vectors, strict=True):
-        total.add_((vector - x).mul_(weight))
+    once_warm(add_weighted_)(total, [weight for _, weight in weights], vectors, x, x.dtype)
     return total
 
 
 def add_difference_(total: Tensor, weight: float, vector: Tensor, own: Tensor) -> Tensor:
     """Add `weight * (vector - own)` to `total`, in place; all are `(d,)`, and total is none of the others."""
-    if is_fusible([total, own, vector]):
-        add_weighted_differences(total, own, [weight], [vector])
-        return total
-    return total.add_((vector - own).mul_(weight))
+    once_warm(add_weighted_)(total, [weight], [vector], own, own.dtype)
+    return total

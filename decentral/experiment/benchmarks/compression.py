@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from decentral.compression import Compressor, RandomKey, Space, build_compressor
-from decentral.compression.registry import COMPRESSORS
+from decentral.config.registry import COMPRESSORS
 from decentral.interface.peer import Block, Layout
 
 SUBJECTS: dict[str, Mapping[str, Any]] = {
@@ -111,12 +111,6 @@ def _time_action(action: Callable[[], object], device: torch.device) -> float:
         return 1e-3 * float(start.elapsed_time(end))
 
 
-def list_subjects(device: torch.device) -> list[str]:
-    """List the keys of SUBJECTS that can be timed on a device."""
-    space = Space(1, torch.float32)
-    return [name for name in SUBJECTS if device.type == "cpu" or build_compressor(SUBJECTS[name], space).has_kernels]
-
-
 def bench_compress(
     parameters: int, repetitions: int, dtype: torch.dtype, names: Sequence[str], device: torch.device
 ) -> dict[str, Any]:
@@ -126,7 +120,7 @@ def bench_compress(
         parameters: length of the vectors.
         repetitions: number of timings of each compressor.
         dtype: type of the vectors.
-        names: keys of SUBJECTS; empty for all that can be timed on the device.
+        names: keys of SUBJECTS; empty for all.
         device: device of the vectors.
     """
     generator = torch.Generator().manual_seed(0)
@@ -135,7 +129,7 @@ def bench_compress(
     reference = torch.empty_like(x)
     space = Space.of(x, square_layout(parameters))
     subjects = {}
-    for name in names or list_subjects(device):
+    for name in names or SUBJECTS:
         compressor = build_compressor(SUBJECTS[name], space)
         subjects[name] = _Subject(compressor, x, start, reference, compressor.allocate_message(device))
         subjects[name].time_encode(0)  # warm-up

@@ -30,8 +30,8 @@ from decentral.experiment.prediction.plan import memory_bytes
 from decentral.experiment.preparation.prepared_run import PreparedRun, prepare_all
 from decentral.experiment.run import experiment_digest
 from decentral.integrations.loop.session import Session
-from decentral.interface.fused import warm_up
 from decentral.primitives.warm_up import expect_timing
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World

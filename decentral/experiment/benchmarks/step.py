@@ -32,9 +32,9 @@ from decentral.experiment.preparation.sites import load_own_site
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.run import experiment_digest
-from decentral.interface.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.primitives.warm_up import expect_timing
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.driver_building import build_driver

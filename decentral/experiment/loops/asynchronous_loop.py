@@ -21,7 +21,7 @@ from decentral.experiment.loops.hosted_nodes import HostedNodes
 from decentral.experiment.loops.loop import EvaluateFunction, TrainingSchedule, is_worth_compiling
 from decentral.experiment.loops.segments import SegmentPolicy, SnapshotFunction
 from decentral.experiment.loops.snapshot import Snapshot
-from decentral.interface.fused import warm_up
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.emulation.paced_links import Pacer
 

@@ -16,7 +16,7 @@ from decentral.errors import DivergedError
 from decentral.experiment.loops.hosted_nodes import HostedNodes
 from decentral.experiment.loops.snapshot import Snapshot
 from decentral.interface.algorithm import State
-from decentral.interface.fused import warm_up
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.drivers.driver import Driver, Simulator
 from decentral.runtime.node import Node
 from decentral.runtime.transport.gpu.devices import synchronize

@@ -35,11 +35,11 @@ from decentral.experiment.tasks.precision import FULL_PRECISION, Precision
 from decentral.experiment.tasks.pretrained import load_tokenizer
 from decentral.experiment.tasks.regularizers import regularize
 from decentral.experiment.tasks.sparsity import NodeSparsity, build_rule, deploy_vector
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.nn.sparsity import Sparsity
+from decentral.primitives.placement import find_widest_dtype
 from decentral.runtime import pieces
 from decentral.runtime.launch.own_device import resolve_own_device
 from decentral.runtime.parameter_views import ParameterViews

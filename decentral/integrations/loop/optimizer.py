@@ -17,9 +17,9 @@ from decentral.integrations.loop.steps.periodic_calls import PeriodicCalls, chec
 from decentral.integrations.loop.steps.resumption import Call
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.resets import PeriodicPruning
 from decentral.patches.checkpoint_callers import is_creating_optimizer_state
+from decentral.primitives.placement import find_widest_dtype
 from decentral.runtime.handover import Stateful
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 

@@ -49,8 +49,8 @@ from decentral.integrations.loop.watch.lone_parameters import LoneParameters
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.fused import warm_up
 from decentral.patches.replaced_print import load_numba_despite_print
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node

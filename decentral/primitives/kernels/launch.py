@@ -9,21 +9,18 @@ from typing import Any
 import torch
 import triton
 import triton.language as tl
-from torch import Tensor
 
 from decentral.primitives.kernels.binaries import OPTIONS, build_signature, load_binary, request_binary, select_device
 
 __all__ = [
     "IS_INTERPRETED",
     "TILE",
-    "align",
     "compile_only",
     "float64_bits",
     "kernel",
     "launch",
     "request_kernel",
     "tl",
-    "to_int32",
 ]
 
 IS_INTERPRETED: bool = triton.knobs.runtime.interpret
@@ -75,16 +72,6 @@ def compile_only(gpu: torch.device) -> Iterator[None]:
         _compiling_for.reset(token)
 
 
-def to_int32(half: Any) -> int:
-    """Return 32 unsigned bits as the signed integer that a kernel accepts."""
-    return int(half) - (int(half) >> 31 << 32)
-
-
 def float64_bits(weight: float) -> int:
     """Return the bits of a float64 as a signed integer, since Triton would round a float argument to float32."""
     return int.from_bytes(struct.pack("<d", weight), "little", signed=True)
-
-
-def align(content: Tensor) -> Tensor:
-    """Return the bytes at an address that is a multiple of 16, copied if necessary."""
-    return content if content.is_contiguous() and content.data_ptr() % 16 == 0 else content.clone()

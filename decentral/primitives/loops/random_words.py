@@ -1,10 +1,32 @@
-"""The hash of `random_words.py`, for other loops."""
+"""The loop that draws random bits, and its hash for other loops."""
 
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
-from decentral.compiled import subroutine
+from decentral.compiled import jit, subroutine
+
+
+def draw_bits_(out: Tensor, bits: int, stream: int, start: int = 0) -> Any:
+    if not out.is_contiguous():
+        return NotImplemented
+    _draw(out.numpy(), bits, start, *split_stream(stream))
+    torch.autograd.graph.increment_version(out)
+    return out
+
+
+def split_stream(stream: int) -> tuple[np.uint32, np.uint32]:
+    """Return the low and the high half of a stream."""
+    return np.uint32(stream & 0xFFFFFFFF), np.uint32(stream >> 32 & 0xFFFFFFFF)
+
+
+@jit
+def _draw(out: Any, bits: Any, start: Any, low: Any, high: Any) -> None:
+    shift = np.uint32((32 - bits) & 31)
+    for i in range(out.size):
+        out[i] = np.uint32(draw_word(np.uint32(start + i), low, high) >> shift)
 
 
 @subroutine

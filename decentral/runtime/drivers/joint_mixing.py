@@ -11,8 +11,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.interface.fused import DTYPES, sum_into_rows, sum_weights
 from decentral.interface.peer import Mix, order_terms
+from decentral.primitives.weighted_sum import DTYPES, once_warm, sum_into_rows, sum_weights
 from decentral.runtime.drivers.stacks import stack_rows, write_rows
 from decentral.topology.mixing import Row
 
@@ -57,7 +57,7 @@ class JointMixing:
             self._sums = stack.new_empty(stack.shape)
         sums = self._sums.split_with_sizes([len(group.nodes) for group in groups])
         for group, out in zip(groups, sums, strict=True):
-            sum_into_rows(out, group.weights, group.terms, stack)
+            once_warm(sum_into_rows)(out, group.weights, group.terms, stack)
         write_rows(self._sums, [effects[node].x for group in groups for node in group.nodes])
         return True
 

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import Block, Layout
 from decentral.interface.written_parts import WrittenParts
+from decentral.primitives.placement import find_widest_dtype
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 GATHERED_NUMBERS = 1 << 25

@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.interface.fused import add_differences_, sum_weights
 from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post, Ticket
+from decentral.primitives.weighted_sum import add_weighted_, once_warm, sum_weights
 from decentral.runtime.node import Perform
 
 
@@ -63,7 +63,7 @@ class RoundedMessages:
         if scale != 1:
             x.mul_(scale)
         senders = sorted(received)
-        add_differences_(x, [row.weights[j] for j in senders], [received[j][0] for j in senders], sent)
+        once_warm(add_weighted_)(x, [row.weights[j] for j in senders], [received[j][0] for j in senders], sent)
 
     def _broadcasts_model(self, messages: ExchangeMessages) -> bool:
         """Return whether all receivers get the same payload, and that payload contains the model."""

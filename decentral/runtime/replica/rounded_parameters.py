@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentral.compression.remainders import adopt_changed_, adopt_step_
 from decentral.interface.alignment import allocate_vector
 from decentral.interface.optimizer_state import iterate_state_entries, match_strides
 from decentral.interface.peer import Layout
 from decentral.primitives.dispatch import prepare_kernels
+from decentral.primitives.remainders import adopt_rounded_
 from decentral.runtime.parameter_views import ParameterViews
 
 
@@ -117,13 +117,13 @@ class RoundedParameters:
         for span, rounded in self._read_spans():
             if self._loaded is not None:
                 vector[span].copy_(self._loaded[span])
-            adopt_changed_(vector[span], rounded)
+            adopt_rounded_(vector[span], rounded, keeps_remainder=False)
 
     def read_step(self) -> None:
         """Add the optimizer's change of the parameters to the vector."""
         assert self.vector is not None
         for span, rounded in self._read_spans():
-            adopt_step_(self.vector[span], rounded)
+            adopt_rounded_(self.vector[span], rounded, keeps_remainder=True)
 
     def _read_spans(self) -> list[tuple[slice, Tensor]]:
         """Bring the narrow vectors up to date with the parameters, and return the spans of all parts."""

@@ -11,11 +11,11 @@ from decentral.config.loading import validate_sections
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS
-from tests.compression.entries import ENTRIES
+from tests.compression.entries import OPTIONS
 
 CONTRACTIVE = {
     name: section
-    for name, section in ENTRIES.items()
+    for name, section in OPTIONS.items()
     if build_compressor(section, Space(DIMENSION, torch.float64, LAYOUTS["many blocks"])).contraction is not None
 }
 CHANGING: dict[str, tuple[int, dict[str, Any]]] = {

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import numpy as np
 
 from decentral.compression import RandomKey
-from decentral.compression.random_k import draw_indices
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.oracle import Equations, Gradients, Matrix, Sgd
 from tests.algorithms.contract.oracle_compressed import Compression
+from tests.compression.reference import at_random
 
 
 def fedavg(tau: int) -> Equations:
@@ -75,7 +75,7 @@ def sparta(p: float, order: str) -> Equations:
     def equations(X: Matrix, W: Matrix, grad: Gradients, sgd: Sgd, rounds: int, every: int = 1) -> Matrix:
         d = X.shape[1]
         for k in range(rounds):
-            mask = np.isin(np.arange(d), draw_indices(d, max(1, int(p * d)), RandomKey(0, k, 0).shared_stream))
+            mask = np.isin(np.arange(d), at_random(d, max(1, int(p * d)), RandomKey(0, k, 0).shared_stream))
             moved = X - sgd.step(grad(X), at=X)
             of = X if order == "adapt-while-communicate" else moved
             X = moved + (W @ of - of) * mask

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS
-from decentral.interface.fused import warm_up
 from decentral.interface.peer import LossAndGradient
+from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.asynchronous_cases import CONSERVING, method

@@ -29,14 +29,14 @@ from tests.algorithms.contract.cases import common_start
 from tests.algorithms.contract.compressed_cases import CONTRACTIVE, changing
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
 from tests.algorithms.contract.runs import Recorder, Run, sgd, simulate
-from tests.compression.entries import ENTRIES
+from tests.compression.entries import OPTIONS
 
 pytestmark = pytest.mark.timeout(90)
 
 TWO_BITS = {"name": "qsgd", "bits": 2, "norm": "inf", "block": 512}
 UNBIASED = {
     name: section
-    for name, section in ENTRIES.items()
+    for name, section in OPTIONS.items()
     if build_compressor(section, Space(DIMENSION, torch.float64)).variance is not None
 }
 

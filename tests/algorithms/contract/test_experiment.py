@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decentral.errors import ConfigError
-from decentral.interface.fused_loops import CHUNK
+from decentral.primitives.loops.chunks import CHUNK
 from tests.algorithms.contract.ranks import spread_over_wires
 from tests.algorithms.contract.small_experiments import DIGITS, on_processes, prepared, simulated
 

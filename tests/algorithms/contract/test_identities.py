@@ -14,8 +14,8 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.allreduce import AllReduceSGD
 from decentral.algorithms.gossip.dsgd import DSGD, Order
-from decentral.interface.fused_loops import CHUNK
 from decentral.interface.peer import Peer, weighted_sum
+from decentral.primitives.loops.chunks import CHUNK
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.graph_validation import validate_graph

@@ -14,7 +14,7 @@ from decentral.interface.peer import Computation, Mix, Payload, Peer
 from tests.algorithms.contract.cases import CASES, HALF, SHARED
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, Quadratics
 from tests.algorithms.contract.runs import peer_at, sgd
-from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, SIZE, decoded, drawn, made
+from tests.compression.entries import DTYPES, KEY, LAYOUT, OPTIONS, SIZE, decoded, drawn, made
 from tests.topology.topologies import named
 
 RING = named("ring", 3)
@@ -81,8 +81,8 @@ def check_bounds(compressor: Compressor, message: torch.Tensor, expected: torch.
 )
 def test_random_bytes_are_decoded_or_refused(sizes: list[int], dtypes: list[torch.dtype], trials: int) -> None:
     random, flaws = np.random.default_rng(0), []
-    for name, size, dtype in product(ENTRIES, sizes, dtypes):
-        algorithm, peer = build_method("dcd", ENTRIES[name]), build_peer(LAYOUT if size == SIZE else ())
+    for name, size, dtype in product(OPTIONS, sizes, dtypes):
+        algorithm, peer = build_method("dcd", OPTIONS[name]), build_peer(LAYOUT if size == SIZE else ())
         compressor, x = made(name, size, dtype), drawn(size, dtype)
         valid = compressor.encode(x, compressor.allocate_message(), KEY)
         assert torch.equal(algorithm.decode_payload((valid,), x, peer)[0], decoded(compressor, x)), name

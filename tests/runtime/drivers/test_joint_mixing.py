@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import decentral
-from decentral.interface import fused
 from decentral.interface.peer import Mix, weighted_sum
+from decentral.primitives import weighted_sum as sums
 from decentral.runtime.drivers.joint_mixing import JointMixing
 from decentral.runtime.drivers.stacks import allocate_rows
 from tests.support.combinations import for_each
@@ -19,13 +19,13 @@ def test_the_bits_are_those_of_separate_sums(
     topology = decentral.Graph(graph, nodes=7).topology
     before = torch.randn(7, 37, dtype=dtype, generator=torch.Generator().manual_seed(0))
     rows = [topology.row(node) for node in range(7)]
-    fused.warm_up(dtype)
+    sums.warm_up(dtype)
     expected = [weighted_sum(row.weights, dict(enumerate(before)), torch.empty_like(before[0])) for row in rows]
     vectors = allocate_rows(7, before[0]) if in_rows else [torch.empty_like(x) for x in before]
     versions = [vector.copy_(x)._version for vector, x in zip(vectors, before, strict=True)]
     with monkeypatch.context() as patched:
         if not is_compiled:  # as on a GPU
-            patched.setattr(fused, "_loops", None)
+            patched.setattr(sums, "_is_warm", False)
         assert JointMixing().mix_({node: Mix(vectors[node], rows[node]) for node in reversed(range(7))})
     assert torch.equal(torch.stack(vectors), torch.stack(expected))
     assert all(vector._version > version for vector, version in zip(vectors, versions, strict=True))

@@ -12,7 +12,7 @@ from torch import Tensor
 
 import decentral
 from decentral import ConfigError, ProgramPeer, run_program
-from decentral.compression.registry import COMPRESSORS
+from decentral.config.registry import COMPRESSORS
 from tests.runtime.programs.starts import NODES, START
 
 ONE_WAY = {"name": nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)]), "weights": "column-stochastic"}

@@ -113,7 +113,7 @@ def warm_up() -> None:
     from decentral.config.registry import METHODS, class_of
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.results.run_folder import collect_versions
-    from decentral.interface import fused
+    from decentral.primitives import weighted_sum
     from decentral.primitives.warm_up import load_sweep_loop, load_tree_loops
 
     for method in METHODS:
@@ -121,9 +121,9 @@ def warm_up() -> None:
     for method in ("dsgd", "streaming"):
         resolve_methods(validate_sections(algorithm={"name": method}))
     class_of("dsgd")(local=None).build_mixer()
-    fused.warm_up(torch.float32)
     load_sweep_loop(torch.float32)
     load_tree_loops()
+    weighted_sum.warm_up(torch.float32)
     collect_versions()
 
 

@@ -12,8 +12,9 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from decentral.interface.fused import is_fusible, prepare_sum
 from decentral.interface.peer import order_terms
+from decentral.primitives.loops.chunks import are_flat
+from decentral.primitives.loops.weighted_sum import prepare_sum
 from decentral.runtime.transport.frames import HEADER_BYTES, FrameError, Header, check_header, payload_bytes, signature
 from decentral.runtime.transport.links import BrokenLinkError, WrongSizeError
 from decentral.runtime.transport.media.shared_memory import SharedLink
@@ -59,7 +60,7 @@ class SmallVectorMix:
             if not isinstance(link, SharedLink):
                 return None
             links[neighbor] = link
-        is_small = x.dim() == 1 and 0 < x.nbytes <= SMALL_BYTES and is_fusible([x])
+        is_small = x.dim() == 1 and 0 < x.nbytes <= SMALL_BYTES and are_flat(x)
         if not is_small or not links or neighbors.run.survive:
             return None
         return SmallVectorMix(x, row, neighbors, links)

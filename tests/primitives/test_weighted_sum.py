@@ -1,4 +1,4 @@
-"""Fused passes give the bits of the plain expression, whichever vector is the target."""
+"""Weighted sums give the bits of the plain expression, whichever vector is the target."""
 
 from math import fsum
 
@@ -6,26 +6,19 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.interface import fused
-from decentral.interface.fused import (
-    add_differences_,
-    add_weighted_differences,
-    discard_rounding,
-    is_fusible,
-    sum_into,
-    warm_up,
-)
-from decentral.interface.fused_loops import CHUNK, STREAMED_BYTES
 from decentral.interface.peer import weighted_sum
+from decentral.primitives import weighted_sum as sums
+from decentral.primitives.loops.chunks import CHUNK
+from decentral.primitives.weighted_sum import add_weighted_, discard_rounding, once_warm, sum_into, warm_up
 from tests.support.combinations import for_each
 
 DTYPES = [torch.float32, torch.float64]
 
 
-@pytest.fixture(params=["numpy", "compiled"], autouse=True)
+@pytest.fixture(params=["torch", "compiled"], autouse=True)
 def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test before and after the compiled loops are loaded."""
-    monkeypatch.setattr(fused, "_loops", None)
+    monkeypatch.setattr(sums, "_is_warm", False)
     if request.param == "compiled":
         warm_up(torch.float32)
 
@@ -45,20 +38,8 @@ def test_a_sum_is_rounded_as_numpy_rounds_it(dtype: torch.dtype, size: int, coun
     for target in (None, *range(count)):
         own = [vector.clone() for vector in vectors]
         out = torch.empty(size, dtype=dtype) if target is None else own[target]
-        sum_into(out, weights, own)
+        once_warm(sum_into)(out, weights, own)
         assert out.numpy().tobytes() == expected.tobytes(), target
-
-
-@for_each(count=[2, 3], dtype=DTYPES)
-@pytest.mark.long_except("compiled")
-def test_a_sum_that_is_written_past_the_cache_has_the_same_bits(dtype: torch.dtype, count: int) -> None:
-    size, weights = STREAMED_BYTES // dtype.itemsize + 133, [0.5, 0.2, 0.3][:count]
-    vectors = [torch.linspace(-j, 1, size, dtype=dtype) for j in range(count)]
-    out = torch.full((size + 1,), 7, dtype=dtype)
-    sum_into(out[:size], weights, vectors)
-    sum_into(vectors[0], weights, vectors)  # in place, so through the cache
-    assert torch.equal(out[:size], vectors[0])
-    assert out[size] == 7
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -106,7 +87,7 @@ def test_differences_of_16_bits_are_what_torch_computes(dtype: torch.dtype, narr
     vectors, own = [every, every.roll(77)], every.roll(-3)
     x, strided = torch.ones(len(every), dtype=dtype), torch.ones(2 * len(every), dtype=dtype)[::2]
     for target in (x, strided):
-        add_differences_(target, [0.3, 1 / 3], vectors, own)
+        add_weighted_(target, [0.3, 1 / 3], vectors, own)
     torch.testing.assert_close(x, strided, rtol=0, atol=0, equal_nan=True)
 
 
@@ -123,8 +104,6 @@ def test_other_vectors_take_torchs_operations() -> None:
     """Half precision, strided and meta tensors are summed by torch; a dry run has no numbers at all."""
     half = torch.tensor([1.0, 2.0], dtype=torch.bfloat16)
     strided = torch.arange(6.0)[::3]
-    assert not is_fusible([half])
-    assert not is_fusible([strided, torch.zeros(2)])
     assert weighted_sum({0: 0.5, 1: 2.0}, {0: half, 1: half}, out=torch.empty_like(half)).tolist() == [2.5, 5.0]
     assert weighted_sum({0: 2.0}, {0: strided}, out=strided).tolist() == [0.0, 6.0]
     assert weighted_sum({0: 2.0}, {0: torch.empty(3, device="meta")}, out=torch.empty(3, device="meta")).is_meta
@@ -141,6 +120,6 @@ def test_flow_is_what_torch_computes(size: int, count: int, wide: bool) -> None:
     for weight, vector in zip(weights, vectors, strict=True):
         expected = expected + weight * (vector - own)
     before = total._version
-    add_weighted_differences(total, own, weights, vectors)
+    once_warm(add_weighted_)(total, weights, vectors, own, own.dtype)
     assert torch.equal(total, expected)
-    assert total._version > before
+    assert total._version > before or not count

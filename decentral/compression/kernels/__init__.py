@@ -1,1 +1,0 @@
-"""Triton kernels of single codecs, on the launcher of `primitives/kernels`."""

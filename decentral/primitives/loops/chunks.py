@@ -1,0 +1,77 @@
+"""What loops over flat vectors share. They work on one chunk at a time, in the core's cache.
+
+An absent vector is an empty array. An index with an offset is made unsigned, since a loop is not vectorized if one may
+be negative. All machines compute the same bits, since multiply-adds are not fused and sums are not reordered.
+"""
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decentral.compiled import subroutine
+from decentral.primitives.loops.bits import pack_bytes
+
+CHUNK = 1 << 10
+"""Elements that are processed at a time."""
+NUMBER_TYPES: dict[torch.dtype, Any] = {torch.float32: np.float32, torch.float64: np.float64}
+KEY_TYPES = {4: np.int32, 8: np.int64}
+"""The integers that hold the bits of a number, by its bytes."""
+_ZERO = torch.from_numpy(np.zeros(1, np.int64))
+_ABSENT = {dtype: np.empty(0, number) for dtype, number in NUMBER_TYPES.items()}
+
+
+def are_flat(first: Tensor, *others: Tensor | None) -> bool:
+    """Return whether loops take these vectors: contiguous, in main memory, and all of float32 or all of float64."""
+    dtype = first.dtype
+    if dtype not in NUMBER_TYPES:
+        return False
+    for vector in (first, *others):  # all() takes twice as long, which matters for small vectors
+        if not (vector is None or (vector.dtype is dtype and vector.is_cpu and vector.is_contiguous())):
+            return False
+    return True
+
+
+def to_array(vector: Tensor) -> Any:
+    """Return a flat array with the memory of a contiguous tensor."""
+    return (vector.detach() if vector.requires_grad else vector).numpy().ravel()
+
+
+def to_optional_array(vector: Tensor | None, like: Tensor) -> Any:
+    """Return `to_array(vector)`, or for None an empty array with the dtype of `like`."""
+    return _ABSENT[like.dtype] if vector is None else to_array(vector)
+
+
+def to_count(count: int) -> Tensor:
+    """Return a count as primitives return it: `(1,)` int64. No caller changes one, so all share their 0."""
+    return torch.from_numpy(np.array([count], np.int64)) if count else _ZERO
+
+
+@subroutine
+def load_difference(out: Any, x: Any, reference: Any, start: Any, size: Any) -> None:
+    """Compute `out[:size] <- (x - reference)[start : start + size]`."""
+    if reference.size:
+        for i in range(size):
+            out[i] = x[np.uintp(start + i)] - reference[np.uintp(start + i)]
+    else:
+        for i in range(size):
+            out[i] = x[np.uintp(start + i)]
+
+
+@subroutine
+def count_nonfinite(x: Any, reference: Any, start: Any, stop: Any) -> Any:
+    """Count the elements of `(x - reference)[start:stop]` that are not finite."""
+    count = 0
+    for i in range(start, stop):
+        count += not np.isfinite(x[i] - reference[i] if reference.size else x[i])
+    return count
+
+
+@subroutine
+def pack_chunk(codes: Any, start: Any, staged: Any, size: Any, bits: Any) -> None:
+    """Pack the first `size` of `staged: (CHUNK,)` as the codes from number `start` on, and fill their last byte."""
+    filled = size + -size % (8 // bits)
+    for i in range(size, filled):
+        staged[i] = 0
+    pack_bytes(codes[start * bits >> 3 :], staged[:filled], bits)
