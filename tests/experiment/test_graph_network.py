@@ -139,7 +139,7 @@ def test_the_clock_has_every_key_of_an_emulated_network() -> None:
         ({"clock": {"network": "graph", "links": [{"between": [2, 3]}]}}, "between 2 and 3, which the graph lacks"),
         ({"clock": {"rate_bit_s": "x"}}, "found 'x'; required"),
         ({"clock": {"network": "grap"}}, "found 'grap'; did you mean 'graph'"),
-        ({"clock": {"rate_bit_s": "fast"}}, "found 'fast'; required: .* a bandwidth such as 100mbit"),
+        ({"clock": {"rate_bit_s": "fast"}}, "found 'fast'; required: a bandwidth such as 100mbit"),
         ({"clock": {"network": "graph"}, "topology": "auto", "algorithm": "streaming"}, "auto without a `graph`"),
         ({"clock": "graph", "topology": {"name": "random_regular", "seed": "run"}}, "must have the same network"),
         (

@@ -153,7 +153,7 @@ def _is_note(row: Row, rows: Sequence[Row], width: int) -> bool:
     is_row = len(filled) > 1 and len(row.fields) in (width - 1, width, width + 1) and not filled[0].endswith(":")
     # A title such as `Measured by Ann, Bob` may be as wide as a list.
     others = [other for other in rows[len(rows) // 2 : -1][:MAX_NOTES] if other is not row]
-    if is_row and not (width <= 3 and others and is_sentence(row) and not any(map(is_sentence, others))):
+    if is_row and not (len(filled) == 2 and others and is_sentence(row) and not any(map(is_sentence, others))):
         return False
     return not _recurs(filled[:2], row, rows)
 
@@ -330,9 +330,11 @@ def _parse_edge(row: Row, columns: Sequence[str], decimal: str) -> ListedEdge:
     if len(fields) == 3 and columns[2:] in ([], ["weight"]) and fields[2].startswith("{"):
         data, fields = parse_mapping(fields[2], where), fields[:2]
     named = dict(zip(columns, fields, strict=False))
+    if len(fields) < 2:
+        raise ValueError(f"{where} has only {fields[0][:40]!r}")
     for end in ("source", "target"):
         if not named.get(end):
-            raise ValueError(f"{where} has only {' '.join(fields).strip()[:40]!r}, and no {end}")
+            raise ValueError(f"{where} has no {end}: its cell is empty")
     weight = named.get("weight", "")
     if any(fields[len(columns) :]) or (weight and not is_number(weight)):
         raise ValueError(
