@@ -1,9 +1,11 @@
 """The key of a message, and the streams of random numbers that follow from it; see `primitives/random_words.py`."""
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from decentral.interface.peer import Peer
 from decentral.primitives.random_words import mix_stream
+
+if TYPE_CHECKING:  # `tree_hook` needs no `Peer`, whose import takes half a second
+    from decentral.interface.peer import Peer
 
 _MASK = (1 << 64) - 1
 _SHARED = 0xC0FFEE  # 24 bits
@@ -18,7 +20,7 @@ class RandomKey(NamedTuple):
     message: int = 0  # index among the node's messages in this round, which have separate streams
 
     @classmethod
-    def of(cls, peer: Peer, message: int = 0) -> "RandomKey":
+    def of(cls, peer: "Peer", message: int = 0) -> "RandomKey":
         """Return the key of a node's message in its present round."""
         return cls(peer.seed, peer.round, peer.node, message)
 

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from decentral.primitives.dispatch import primitive
 from decentral.primitives.norms import LEAST_DIVISOR, compute_scales
-from decentral.primitives.pieces import Operands, Piece, PieceTable, view_count
+from decentral.primitives.pieces import CACHED_ELEMENTS, Operands, Piece, PieceTable, view_count
 from decentral.primitives.quantizer import BLOCK, cut_blocks
 from decentral.primitives.rotation import draw_signs, rotate, rotate_back
 
@@ -30,8 +30,6 @@ FEEDBACK = 0.3
 """The fraction of the kept error that a message takes along."""
 KEPT_RATIO = (1 - FEEDBACK) / FEEDBACK
 """The error that stays, as a multiple of what is fed back."""
-CACHED_BLOCKS = 1 << 11
-"""Blocks that the definitions take at a time in main memory, so that their temporaries stay in the cache."""
 
 
 @primitive(loop=True, kernel=True)
@@ -73,7 +71,7 @@ def mark_if_nonfinite_(nonfinite: Tensor, step: int, mean: Tensor) -> None:
 
 def _divide_pieces(pieces: Sequence[Piece], like: Tensor) -> Iterator[Piece]:
     for piece in pieces:
-        length = CACHED_BLOCKS if like.is_cpu else piece.blocks
+        length = CACHED_ELEMENTS // BLOCK if like.is_cpu else piece.blocks
         for skipped in range(0, piece.blocks, length):
             yield piece._replace(
                 first=piece.first + skipped,

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from decentral.primitives.dispatch import primitive
-from decentral.primitives.pieces import PieceTable
+from decentral.primitives.pieces import CACHED_ELEMENTS, PieceTable
 
 OUTLIER = 8.0
 """The largest ratio of an element to its scale."""
@@ -49,15 +49,21 @@ def measure_norms(gradient: Tensor) -> Tensor:
     rows, columns = gradient.shape
     # The loop takes over in the middle of a run. In float64, the order of its sums changes no code.
     wide = torch.float64 if gradient.is_cpu else torch.float32
-    magnitudes = gradient.abs()
-    peaks = magnitudes.amax(0)
-    row_codes = _encode_norms((magnitudes.sum(1, dtype=wide) / columns).float())
-    relative = magnitudes.div_(_decode_norms(row_codes).clamp(min=LEAST_DIVISOR)[:, None])
-    means = (relative.sum(0, dtype=wide) / rows).float()
-    weights = torch.where(means.isfinite(), torch.maximum(means, relative.amax(0) / OUTLIER), 1.0)
+    row_codes = []
+    sums = gradient.new_zeros(columns, dtype=wide)
+    largest, peaks = gradient.new_zeros(2, columns)
+    for part in gradient.split(-(-CACHED_ELEMENTS // columns) if gradient.is_cpu else rows):  # type: ignore[no-untyped-call]
+        magnitudes = part.abs()
+        peaks = torch.maximum(peaks, magnitudes.amax(0))
+        row_codes.append(_encode_norms((magnitudes.sum(1, dtype=wide) / columns).float()))
+        relative = magnitudes.div_(_decode_norms(row_codes[-1]).clamp(min=LEAST_DIVISOR)[:, None])
+        sums += relative.sum(0, dtype=wide)
+        largest = torch.maximum(largest, relative.amax(0))
+    means = (sums / rows).float()
+    weights = torch.where(means.isfinite(), torch.maximum(means, largest / OUTLIER), 1.0)
     weight_bits = weights.view(torch.int32).clamp(LEAST_WEIGHT, LARGEST_WEIGHT)
     weight_codes = _shift_upward(weight_bits - LEAST_WEIGHT, WEIGHT_SHIFT)
-    return torch.cat([row_codes, weight_codes, _encode_norms(peaks)]).to(torch.uint8)
+    return torch.cat([*row_codes, weight_codes, _encode_norms(peaks)]).to(torch.uint8)
 
 
 def compute_scales(codes: Tensor, rows: int, columns: int, first: int, stop: int) -> Tensor:

@@ -126,11 +126,12 @@ class Quantizer:
 
     def pack_levels(self, levels: Tensor) -> Tensor:
         """Return the packed codes of `levels: (n,)`."""
-        return pack_bits((levels.floor() if self.is_signed else levels - self.lowest).int(), self.bits)
+        codes = (levels.floor() if self.is_signed else levels - self.lowest).int()
+        return pack_bits.definition(codes, self.bits)  # a definition stands in for a loop, and so must not wait for one
 
     def unpack_levels(self, packed: Tensor, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Return the `size` levels that `pack_levels` has packed."""
-        codes = unpack_bits(packed, self.bits, size)
+        codes = unpack_bits.definition(packed, self.bits, size)
         if not self.is_signed:
             return codes.to(dtype) + self.lowest
         half = 1 << (self.bits - 1)

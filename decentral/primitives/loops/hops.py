@@ -12,7 +12,7 @@ from decentral.primitives.loops.bits import fill_bytes, split_bytes
 from decentral.primitives.loops.floats import from_bfloat16, to_bfloat16, to_bits
 from decentral.primitives.loops.loading import Loader
 from decentral.primitives.loops.norms import is_flat, write_scales
-from decentral.primitives.loops.rotation import draw_signs, rotate, rotate_back
+from decentral.primitives.loops.rotation import begin_rotating_back, draw_signs, end_rotating_back, rotate
 from decentral.primitives.loops.short_blocks import decode_eight, fit_unbiased
 from decentral.primitives.loops.tiles import (
     BLOCKS,
@@ -111,12 +111,11 @@ def _encode_levels(
             rotate(tile)
             for child in range(piece.children):
                 _read_codes(tile, messages, piece.inbox + child * piece.stride + skipped, blocks, bits)
-                _add_decoded(tile, bits, f32(1))
+                _add_decoded(tile, bits)
             fit_unbiased(tile, bits)
             _write_codes(tile, messages, piece.message + skipped, blocks, bits)
             if errors.size:
-                _add_decoded(tile, bits, f32(-1))
-                rotate_back(tile)
+                _rotate_error_back(tile, bits)
                 for i in range(count):
                     errors[uint(start + i)] += tile.others[i] * f32(1 / BLOCK) * tile.factors[i]
 
@@ -144,8 +143,7 @@ def _decode_levels(
             for block in range(blocks if errors.size else 0):
                 if not tile.scales[block] < np.inf:
                     nonfinite[step & 1] = step
-            _decode(tile, bits)
-            rotate_back(tile)
+            _rotate_codes_back(tile, bits)
             for i in range(count):
                 gradient[uint(start + i)] = tile.others[i] * share * tile.factors[i]
 
@@ -202,7 +200,7 @@ def _begin_tile(tile: Any, norms: Any, piece: Any, skipped: Any, step: Any) -> A
     """Write the signs of a tile, and the scales of its elements as its `factors`; return `_locate_tile`."""
     blocks, start, count = _locate_tile(piece, skipped)
     write_scales(tile.factors, norms, piece.norms, piece.rows, piece.columns, start - piece.start, count)
-    draw_signs(tile, step, piece.rows * piece.columns, piece.first + skipped)
+    draw_signs(tile, step, piece.rows * piece.columns, piece.first, skipped)
     return blocks, start, count
 
 
@@ -225,25 +223,34 @@ def _feed_back(tile: Any, gradient: Any, errors: Any, start: Any, count: Any, no
 
 
 @tile_step
-def _decode(tile: Any, bits: Any) -> None:
-    """Write to the tile's values what its codes stand for."""
-    lowest = f32(0.5 - (1 << bits - 1))
+def _add_decoded(tile: Any, bits: Any) -> None:
+    """Add to the tile's values what its codes stand for."""
     for block in range(BLOCKS):
         scale = tile.scales[block]
         for lane in range(LANES):
-            store_eight(tile.values, block * BLOCK + lane, LANES, decode_eight(tile, block, lane, lowest, scale))
+            row = load_eight(tile.values, block * BLOCK + lane, LANES)
+            total = add_eight(row, decode_eight(tile, block, lane, bits, scale))
+            store_eight(tile.values, block * BLOCK + lane, LANES, total)
 
 
 @tile_step
-def _add_decoded(tile: Any, bits: Any, sign: Any) -> None:
-    """Add to the tile's values, or subtract from them, what its codes stand for."""
-    lowest = f32(0.5 - (1 << bits - 1))
+def _rotate_codes_back(tile: Any, bits: Any) -> None:
     for block in range(BLOCKS):
-        scale = tile.scales[block] * sign
+        scale = tile.scales[block]
         for lane in range(LANES):
-            column = load_eight(tile.values, block * BLOCK + lane, LANES)
-            total = add_eight(column, decode_eight(tile, block, lane, lowest, scale))
-            store_eight(tile.values, block * BLOCK + lane, LANES, total)
+            begin_rotating_back(tile, block, lane, decode_eight(tile, block, lane, bits, scale))
+    end_rotating_back(tile)
+
+
+@tile_step
+def _rotate_error_back(tile: Any, bits: Any) -> None:
+    """Rotate back the tile's values minus what its codes stand for."""
+    for block in range(BLOCKS):
+        scale = tile.scales[block]
+        for lane in range(LANES):
+            row = load_eight(tile.values, block * BLOCK + lane, LANES)
+            begin_rotating_back(tile, block, lane, add_eight(row, decode_eight(tile, block, lane, bits, -scale)))
+    end_rotating_back(tile)
 
 
 @tile_step

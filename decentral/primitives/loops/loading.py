@@ -14,7 +14,7 @@ from typing import Any
 
 CALL_ELEMENTS = 30_000
 """The elements that a definition processes in the time that the calls of its torch operations take."""
-PATIENCE = 10_000_000
+PATIENCE = 8_000_000
 """The elements that a definition processes while numba is imported."""
 
 

@@ -51,12 +51,17 @@ def _measure(slots: Any, gradient: Any, norms: Any) -> None:
         sums = np.zeros(columns, np.float64)
         largest = np.zeros(columns, np.int32)  # the bits of magnitudes, among which NaN is the largest
         peaks = np.zeros(columns, np.int32)
-        total = _add_row(sums, largest, peaks, gradient, start, f32(0), start)  # the factor 0 adds only to the peaks
-        for row in range(rows):
-            codes[row] = _encode_norm(to_bits(total / columns) & 0x7FFFFFFF)
-            inverse = f32(1) / max(_decode_norm(codes[row]), f32(LEAST_DIVISOR))  # exact, for a power of two
-            following = start + min(row + 1, rows - 1) * columns
-            total = _add_row(sums, largest, peaks, gradient, start + row * columns, inverse, following)
+        last = start + (rows - 1) * columns
+        totals = (0.0, 0.0)
+        for row in range(-2, rows, 2):  # the turn before the first row finds only the sums of the next
+            inverses = (
+                _write_row_code(codes, row, rows, totals[0] / columns),
+                _write_row_code(codes, row + 1, rows, totals[1] / columns),
+            )
+            first = start + max(row, 0) * columns
+            following = start + (row + 2) * columns
+            starts = (first, min(first + columns, last), min(following, last), min(following + columns, last))
+            totals = _add_rows(sums, largest, peaks, gradient, starts, inverses)
         for column in range(columns):
             mean = f32(sums[column] / rows)
             weight = max(mean, from_bits(largest[column]) / f32(OUTLIER)) if mean < np.inf else f32(1)
@@ -84,18 +89,30 @@ def write_scales(scales: Any, codes: Any, at: Any, rows: Any, columns: Any, firs
         column = 0
 
 
+@subroutine
+def _write_row_code(codes: Any, row: Any, rows: Any, mean: Any) -> Any:
+    """Write the code of a row's norm, and return the reciprocal of that norm; 0 if there is no such row."""
+    if not 0 <= row < rows:
+        return f32(0)
+    codes[row] = _encode_norm(to_bits(mean) & 0x7FFFFFFF)
+    return f32(1) / max(_decode_norm(codes[row]), f32(LEAST_DIVISOR))  # exact, for a power of two
+
+
 @subroutine(fastmath={"reassoc"}, forceinline=True)
-def _add_row(sums: Any, largest: Any, peaks: Any, gradient: Any, start: Any, inverse: Any, following: Any) -> Any:
-    """Add a row to its columns. Return the sum of the next row's magnitudes, which arrive from memory meanwhile."""
-    total = 0.0
+def _add_rows(sums: Any, largest: Any, peaks: Any, gradient: Any, starts: Any, inverses: Any) -> Any:
+    """Add two rows to their columns. Return the sums of two further rows, which arrive from memory meanwhile."""
+    third = fourth = 0.0
     for column in range(sums.size):
-        total += np.float64(abs(gradient[np.uintp(following + column)]))
-        magnitude = abs(gradient[np.uintp(start + column)])
-        relative = magnitude * inverse
-        sums[column] += relative
-        largest[column] = max(largest[column], to_bits(relative))
-        peaks[column] = max(peaks[column], to_bits(magnitude))
-    return total
+        first = abs(gradient[np.uintp(starts[0] + column)])
+        second = abs(gradient[np.uintp(starts[1] + column)])
+        peaks[column] = max(peaks[column], to_bits(first), to_bits(second))
+        first *= inverses[0]
+        second *= inverses[1]
+        largest[column] = max(largest[column], to_bits(first), to_bits(second))
+        sums[column] += np.float64(first) + np.float64(second)
+        third += np.float64(abs(gradient[np.uintp(starts[2] + column)]))
+        fourth += np.float64(abs(gradient[np.uintp(starts[3] + column)]))
+    return third, fourth
 
 
 @subroutine

@@ -16,14 +16,23 @@ from decentral.primitives.quantizer import BLOCK
 from decentral.primitives.rotation import STEP_STRIDE
 
 u32 = np.uint32
+_LANE_SHIFTS = np.array([128 >> lane for lane in range(LANES)], u32)
+"""Factors that move a lane's bits to the top of their bytes. numba would widen a shift by a variable to 64 bits."""
 
 
 @tile_step
-def draw_signs(tile: Any, step: Any, size: Any, first_block: Any) -> None:
-    """Write the two words of signs of each block of a tile, for a parameter with `size` elements."""
-    seed = draw_word(u32(step * STEP_STRIDE + size), u32(0), u32(0))
+def draw_signs(tile: Any, step: Any, size: Any, first_block: Any, skipped: Any) -> None:
+    """Write the two words of signs of each block of a tile, which follows `skipped` blocks of its piece.
+
+    The tiles of a piece must come in order, since the signs of many are drawn at once.
+    """
+    ahead = 2 * skipped % tile.drawn_signs.size
+    if ahead == 0:
+        seed = draw_word(u32(step * STEP_STRIDE + size), u32(0), u32(0))
+        for word in range(tile.drawn_signs.size):
+            tile.drawn_signs[word] = draw_word(u32(2 * (first_block + skipped) + word), seed, u32(0))
     for word in range(2 * BLOCKS):
-        tile.signs[word] = draw_word(u32(2 * first_block + word), seed, u32(0))
+        tile.signs[word] = tile.drawn_signs[np.uintp(ahead + word)]
 
 
 @tile_step
@@ -41,12 +50,14 @@ def rotate(tile: Any) -> None:
 
 
 @tile_step
-def rotate_back(tile: Any) -> None:
-    """Write to the tile's `others` 64 times what `rotate` has turned into its `values`."""
-    for block in range(BLOCKS):
-        for lane in range(LANES):
-            row = load_eight(tile.values, block * BLOCK + lane, LANES)
-            store_eight(tile.others, block * BLOCK + lane * LANES, 1, _mix_eight(row))
+def begin_rotating_back(tile: Any, block: Any, lane: Any, row: Any) -> None:
+    """Take a lane of a rotated block. Call it within the loop that computes the lanes, and then `end_rotating_back`."""
+    store_eight(tile.others, block * BLOCK + lane * LANES, 1, _mix_eight(row))
+
+
+@tile_step
+def end_rotating_back(tile: Any) -> None:
+    """Leave in the tile's `others` 64 times what `rotate` would turn into the lanes."""
     for block in range(BLOCKS):
         low, high = tile.signs[2 * block], tile.signs[2 * block + 1]
         for lane in range(LANES):
@@ -65,12 +76,13 @@ def _mix_eight(eight: Any) -> Any:
 @subroutine
 def _flip_eight(column: Any, low: Any, high: Any, lane: Any) -> Any:
     """Give a block's column the signs that its two words have for it."""
-    return _flip_four(column[:4], u32(low >> u32(lane))) + _flip_four(column[4:], u32(high >> u32(lane)))
+    shift = _LANE_SHIFTS[lane]
+    return _flip_four(column[:4], u32(low * shift)) + _flip_four(column[4:], u32(high * shift))
 
 
 @subroutine
 def _flip_four(x: Any, word: Any) -> Any:
-    return _flip(x[0], word << 31), _flip(x[1], word << 23), _flip(x[2], word << 15), _flip(x[3], word << 7)
+    return _flip(x[0], word << 24), _flip(x[1], word << 16), _flip(x[2], word << 8), _flip(x[3], word)
 
 
 @subroutine

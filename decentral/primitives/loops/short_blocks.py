@@ -98,20 +98,20 @@ def fit_unbiased(tile: Any, bits: Any) -> None:
     for block in range(BLOCKS):
         largest = _find_largest(tile.values, block * BLOCK, BLOCK)
         tile.scales[block] = f32(LEAST_SCALE) if largest < f32(LEAST_SCALE) else largest
-        tile.other_scales[block] = f32(1) / tile.scales[block]
+        tile.inverses[block] = f32(1) / tile.scales[block]
         tile.gains[block] = half * f32(WITHIN_LEVELS)
     for turn in range(2 if bits == 2 else 1):  # at 2 bits, the first turn only finds the squares
         for block in range(BLOCKS * turn):
             tile.gains[block] = np.sqrt(f32(1) / _sum_above_zero(tile.squares, block) * f32(TWO_BIT_SQUARES))
         for block in range(BLOCKS):
-            inverse, gain = tile.other_scales[block], tile.gains[block]
+            inverse, gain = tile.inverses[block], tile.gains[block]
             for lane in range(LANES):
                 units = multiply_eight(load_eight(tile.values, block * BLOCK + lane, LANES), _repeat(inverse))
                 low, a, b, c, d = _round_four(units[:4], gain, half)
                 high, e, f, g, h = _round_four(units[4:], gain, half)
                 group = block * LANES + lane
-                tile.code_quads[2 * group] = low
-                tile.code_quads[2 * group + 1] = high
+                tile.code_quads[np.uintp(2 * group)] = low
+                tile.code_quads[np.uintp(2 * group + 1)] = high
                 tile.squares[group] = sum_eight(multiply_eight(units, units))
                 tile.products[group] = sum_eight(multiply_eight((a, b, c, d, e, f, g, h), units))
     for block in range(BLOCKS):
@@ -120,20 +120,12 @@ def fit_unbiased(tile: Any, bits: Any) -> None:
 
 
 @subroutine
-def decode_eight(tile: Any, block: Any, lane: Any, lowest: Any, scale: Any) -> Any:
-    """Return the values of eight consecutive codes, which are a lane of a transposed block."""
+def decode_eight(tile: Any, block: Any, lane: Any, bits: Any, scale: Any) -> Any:
+    """Return the values of eight consecutive codes of `fit_unbiased`, which are a lane of a transposed block."""
+    lowest = f32(0.5) - f32(1 << bits - 1)
     group = block * LANES + lane
-    low = _decode_four(tile.code_quads[2 * group], lowest, scale)
-    return low + _decode_four(tile.code_quads[2 * group + 1], lowest, scale)
-
-
-@tile_step
-def decode_blocks(values: Any, codes: Any, scales: Any, lowest: Any) -> None:
-    """Write the values that a tile's codes stand for."""
-    for block in range(BLOCKS):
-        scale = scales[block]
-        for i in range(block * BLOCK, (block + 1) * BLOCK):
-            values[i] = (f32(codes[i]) + lowest) * scale
+    low = _decode_four(tile.code_quads[np.uintp(2 * group)], lowest, scale)
+    return low + _decode_four(tile.code_quads[np.uintp(2 * group + 1)], lowest, scale)
 
 
 @subroutine

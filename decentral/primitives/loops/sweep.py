@@ -20,7 +20,6 @@ from decentral.primitives.loops.bits import fill_bytes, split_bytes
 from decentral.primitives.loops.floats import from_bfloat16, to_bits
 from decentral.primitives.loops.loading import Loader
 from decentral.primitives.loops.short_blocks import (
-    decode_blocks,
     fit_least_squares,
     round_to_largest,
     round_to_signs,
@@ -139,16 +138,13 @@ def _run_steps(
                 _add_fused(target, source, factor)
             elif step.kind == _MEASURE:
                 squares += _sum_squares(target)
-            elif step.kind == _ADD_DECODED:
+            elif step.kind in (_ADD_DECODED, _ADD_DIFFERENCES):
                 for message in range(step.first, step.stop):
-                    _read(tile, tile.values, tile.scales, addresses[message], step, size, start, count)
-                    for i in range(count):
-                        target[i] += tile.values[i] * factor
-            elif step.kind == _ADD_DIFFERENCES:
-                _read(tile, tile.values, tile.scales, addresses[step.first], step, size, start, count)
-                for message in range(step.first + 1, step.stop):
-                    _read(tile, tile.others, tile.other_scales, addresses[message], step, size, start, count)
-                    _add_difference(target, tile, factor, step.bits)
+                    scales, packed = _view_message(tile, addresses[message], step.bits, size, start, count)
+                    if step.kind == _ADD_DIFFERENCES and message == step.first:
+                        _read(tile, scales, packed, step)
+                    else:
+                        _add_message(target, tile, scales, packed, step, factor)
             else:
                 _load_difference(tile.values, target, source, step.kind == _ENCODE_DIFFERENCE)
                 _write(tile, addresses[step.first], step, size, start, count)
@@ -202,19 +198,6 @@ def _load_difference(out: Any, values: Any, reference: Any, has_reference: Any) 
 
 
 @tile_step
-def _add_difference(target: Any, tile: Any, factor: Any, bits: Any) -> None:
-    """Add a multiple of the tile's `values` minus its `others`."""
-    if bits < 16:
-        for i in range(target.size):
-            target[i] = (target[i] + tile.values[i] * factor) - tile.others[i] * factor
-        return
-    rounding = (tile.scales[0] + tile.other_scales[0]) * np.float32(2)
-    for i in range(target.size):
-        difference = tile.values[i] - tile.others[i]
-        target[i] += (np.float32(0) if abs(difference) <= rounding else difference) * factor
-
-
-@tile_step
 def _view_message(tile: Any, address: Any, bits: Any, size: Any, start: Any, count: Any) -> Any:
     """Return a tile's scales as uint16, and the bytes of its codes, within a message for `size` elements."""
     if bits == 16:
@@ -247,16 +230,59 @@ def _write(tile: Any, address: Any, step: Any, size: Any, start: Any, count: Any
 
 
 @tile_step
-def _read(tile: Any, values: Any, scales: Any, address: Any, step: Any, size: Any, start: Any, count: Any) -> None:
-    """Write the values of a message's tile, and its scales."""
-    short_scales, packed = _view_message(tile, address, step.bits, size, start, count)
-    for block in range(BLOCKS):
-        if block < short_scales.size:
-            scales[block] = from_bfloat16(short_scales[block])
+def _read(tile: Any, scales: Any, packed: Any, step: Any) -> None:
+    """Write the tile's values from a message, and its first scale."""
+    lowest = step.lowest
     if step.bits == 16:
-        codes, scale, lowest = view_address(packed.ctypes.data, count, tile.wide_codes), scales[0], step.lowest
-        for i in range(count):
-            values[i] = (np.float32(codes[i]) + lowest) * scale
+        codes = view_address(packed.ctypes.data, packed.size // 2, tile.wide_codes)
+        scale = tile.scales[0] = from_bfloat16(scales[0])
+        for i in range(codes.size):
+            tile.values[i] = (np.float32(codes[i]) + lowest) * scale
+        return
+    split_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
+    for block in range(scales.size):
+        scale = from_bfloat16(scales[block])
+        for i in range(BLOCK):
+            tile.values[uint(block * BLOCK + i)] = (np.float32(tile.codes[uint(block * BLOCK + i)]) + lowest) * scale
+
+
+@tile_step
+def _add_message(target: Any, tile: Any, scales: Any, packed: Any, step: Any, factor: Any) -> None:
+    """Add a multiple of a message; or under `add_differences_`, of what `_read` has read minus the message."""
+    if step.bits == 16:
+        codes = view_address(packed.ctypes.data, target.size, tile.wide_codes)
+        _add_wide_block(target, tile, codes, from_bfloat16(scales[0]), step, factor)
+        return
+    split_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
+    whole = target.size // BLOCK
+    for block in range(whole):  # a constant length makes the loop faster
+        _add_block(target, tile, block * BLOCK, BLOCK, from_bfloat16(scales[block]), step, factor)
+    if whole < scales.size:
+        _add_block(target, tile, whole * BLOCK, target.size % BLOCK, from_bfloat16(scales[whole]), step, factor)
+
+
+@tile_step
+def _add_block(target: Any, tile: Any, first: Any, length: Any, scale: Any, step: Any, factor: Any) -> None:
+    lowest = step.lowest
+    if step.kind == _ADD_DECODED:
+        for i in range(length):
+            at = uint(first + i)
+            target[at] += (np.float32(tile.codes[at]) + lowest) * scale * factor
     else:
-        split_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
-        decode_blocks(values, tile.codes, scales, step.lowest)
+        for i in range(length):
+            at = uint(first + i)
+            subtracted = (np.float32(tile.codes[at]) + lowest) * scale
+            target[at] = (target[at] + tile.values[at] * factor) - subtracted * factor
+
+
+@tile_step
+def _add_wide_block(target: Any, tile: Any, codes: Any, scale: Any, step: Any, factor: Any) -> None:
+    lowest = step.lowest
+    if step.kind == _ADD_DECODED:
+        for i in range(target.size):
+            target[i] += (np.float32(codes[i]) + lowest) * scale * factor
+    else:
+        rounding = (tile.scales[0] + scale) * np.float32(2)
+        for i in range(target.size):
+            difference = tile.values[i] - (np.float32(codes[i]) + lowest) * scale
+            target[i] += (np.float32(0) if abs(difference) <= rounding else difference) * factor

@@ -5,7 +5,8 @@ Each step is a simple loop of its own, since LLVM vectorizes no others. Three th
 - A tile is small, so the processor fetches the next one from main memory while it computes.
 - All its arrays are fields of one record, so LLVM knows that they do not overlap.
 - A block is 8 x 8 elements, and a loop over 8 lanes handles a row in each operation. The body of that loop must stay
-  long, since LLVM unrolls a short one instead. And its function must be a `tile_step`.
+  long, since LLVM unrolls a short one instead. And its function must be a `tile_step` that takes all
+  `BLOCKS`, also at the end of a vector.
 """
 
 from typing import Any, cast
@@ -14,26 +15,28 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decentral.compiled import import_subroutine, subroutine
-from decentral.primitives.quantizer import BLOCK
+from decentral.primitives.quantizer import BLOCK, WIDE_BLOCK
 
-TILE = 256
-"""Elements of a tile; a multiple of the length of all blocks."""
+uint = np.uintp
+TILE = WIDE_BLOCK
+"""Elements of a tile; one wide block, or four others."""
 BLOCKS = TILE // BLOCK
 LANES = 8
 
 _FIELDS = np.dtype(
     [
         *[(name, np.float32, TILE) for name in ("values", "others", "factors")],
-        ("codes", np.uint8, 2 * TILE),
+        ("codes", np.uint8, TILE),
         ("packed", np.uint8, TILE),
         *[(name, np.float32, BLOCKS * LANES) for name in ("products", "squares")],  # of each block and lane
-        *[(name, np.float32, BLOCKS) for name in ("scales", "other_scales", "gains")],
+        *[(name, np.float32, BLOCKS) for name in ("scales", "inverses", "gains")],
         ("signs", np.uint32, 2 * BLOCKS),
+        ("drawn_signs", np.uint32, 32 * BLOCKS),
     ]
 )
 _PLACES: dict[str, Any] = dict(_FIELDS.fields or {})  # the dtype and the offset of each field
 _PLACES |= {  # the same memory in wider words
-    "wide_codes": ((np.uint16, TILE), _PLACES["codes"][1]),
+    "wide_codes": ((np.uint16, TILE // 2), _PLACES["codes"][1]),
     "code_quads": ((np.uint32, TILE // 4), _PLACES["codes"][1]),
     "packed_words": ((np.uint64, TILE // 8), _PLACES["packed"][1]),
 }
@@ -60,15 +63,21 @@ def allocate_lines(size: int, dtype: np.dtype[Any]) -> NDArray[Any]:
 @subroutine
 def load_eight(array: Any, i: Any, stride: Any) -> Any:
     """Return eight elements of an array, from `i` on."""
-    low = array[i], array[i + stride], array[i + 2 * stride], array[i + 3 * stride]
-    return (*low, array[i + 4 * stride], array[i + 5 * stride], array[i + 6 * stride], array[i + 7 * stride])
+    a, b, c, d, e, f, g, h = _list_eight(i, stride)
+    return array[a], array[b], array[c], array[d], array[e], array[f], array[g], array[h]
 
 
 @subroutine
 def store_eight(array: Any, i: Any, stride: Any, eight: Any) -> None:
     """Write the elements that `load_eight` reads."""
-    array[i], array[i + stride], array[i + 2 * stride], array[i + 3 * stride] = eight[:4]
-    array[i + 4 * stride], array[i + 5 * stride], array[i + 6 * stride], array[i + 7 * stride] = eight[4:]
+    a, b, c, d, e, f, g, h = _list_eight(i, stride)
+    array[a], array[b], array[c], array[d], array[e], array[f], array[g], array[h] = eight
+
+
+@subroutine
+def _list_eight(i: Any, stride: Any) -> Any:
+    low = uint(i), uint(i + stride), uint(i + 2 * stride), uint(i + 3 * stride)
+    return (*low, uint(i + 4 * stride), uint(i + 5 * stride), uint(i + 6 * stride), uint(i + 7 * stride))
 
 
 @subroutine

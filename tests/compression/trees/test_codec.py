@@ -9,7 +9,7 @@ from scipy.linalg import hadamard
 
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
 from decentral.compression.trees.matrix import Matrix
-from decentral.primitives import hops
+from decentral.primitives import hops, norms
 from decentral.primitives.norms import OUTLIER, compute_scales, measure_norms
 from decentral.primitives.pieces import Operands, PieceTable
 from decentral.primitives.rotation import draw_signs, rotate, rotate_back
@@ -42,7 +42,8 @@ def test_a_nonfinite_element_stays_so_and_spares_other_parameters_and_later_step
 
 def test_the_parts_that_fit_the_cache_change_no_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = average(*build_bucket(MATRICES, 2, draw_gradient(MATRICES)))
-    monkeypatch.setattr(hops, "CACHED_BLOCKS", 7)
+    for module in (hops, norms):
+        monkeypatch.setattr(module, "CACHED_ELEMENTS", 7 * 64)
     assert torch.equal(average(*build_bucket(MATRICES, 2, draw_gradient(MATRICES))), whole)
 
 
