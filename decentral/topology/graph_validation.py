@@ -15,7 +15,7 @@ from decentral.errors import ConfigError
 from decentral.topology.edge_links import DOUBT, FAULT, LINK_ATTRIBUTES
 
 MAX_NODES, MAX_EDGES = 1_000_000, 5_000_000
-"""NetworkX takes about 400 bytes for each."""
+"""Of any graph; NetworkX takes gigabytes for so many."""
 
 
 def check_size(nodes: int, edges: int) -> None:

@@ -97,7 +97,8 @@ class _Reader:
         sources = find_sources(graph, name, self._key, predates_checks=predates)
         self._sources = [source for source in sources if only is None or source.attribute in only]
         uses_places = name == LATENCY and only is None and self._key.attribute is None and self._key.value is None
-        self._coordinates = find_coordinates(graph) if uses_places and (predates or not has_pixels(graph)) else ()
+        self._has_pixels = name == LATENCY and not predates and has_pixels(graph)
+        self._coordinates = find_coordinates(graph) if uses_places and not self._has_pixels else ()
         self._is_file = is_file
         default = self._key.default if self._key.value is None else self._key.value
         self._default = None if default is None else parse_key_value(default, name, self._key)
@@ -202,6 +203,8 @@ class _Reader:
         if isinstance(error, _ImplausibleError):
             example = {"Mbit/s": "bit", "bit/s": "mbit", "s": "ms", "km": "m"}.get(source.unit or "", source.unit)
             return f"{found}, which in {source.unit} no link has; name its unit, such as `{key}.unit: {example}`"
+        if isinstance(error, MissingUnitError) and source.quantity is LENGTHS and self._has_pixels:
+            return f"{found}, but the nodes' coordinates are a drawing's{ignoring}; if it is real, set `{key}.unit`"
         if isinstance(error, MissingUnitError):
             example = {RATES: "mbit", TIMES: "ms", LENGTHS: "km"}[source.quantity]
             unclear = explain_bytes(source.unit or "")

@@ -156,7 +156,7 @@ def test_distances_of_a_drawing_are_no_latencies(tmp_path: Path) -> None:
         nx.write_gml(graph, tmp_path / "a.gml")
         for file in (tmp_path / "a.json", tmp_path / "a.gml"):
             if is_drawing:
-                assert list_values(read_network(file, follow(fault(read_network, file))[-1])) == [300, 5, 0, 0]
+                assert list_values(read_network(file, *follow(fault(read_network, file)))) == [300, 5, 0, 0]
             else:
                 assert list_values(read_network(file)) == [300, 5, 1, 2]
 
