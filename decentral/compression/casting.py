@@ -64,7 +64,9 @@ class Cast(InPlaceCompressor):
         counts = []
         for part, scratch in split_range(source.x, self.space.size):
             rounded = cut(numbers, part)
-            rounded.copy_(source.load_part(part, rounded if self.is_exact else scratch))
+            values = source.load_part(part, rounded if self.is_exact else scratch)
+            if values is not rounded:
+                rounded.copy_(values)
             counts.append(count_nonfinite(rounded))
             if source.sink is not None:
                 source.sink.put_(rounded, part)

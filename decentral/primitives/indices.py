@@ -25,7 +25,7 @@ def count_index_bytes(count: int, size: int) -> int:
     return _count_bytes(count, size, choose_width(count, size))
 
 
-@primitive(loop=True)
+@primitive(loop=True, kernel=True)
 def pack_indices(indices: Tensor, size: int) -> Tensor:
     """Return the bytes of `indices: (k,)`, which are int64, strictly ascending and below `size`."""
     count = len(indices)

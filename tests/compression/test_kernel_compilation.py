@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.unforked,
 ]
 
-KERNELS = 24
+KERNELS = 17
 
 
 def run_cases(target: str, cases: str, **variables: str) -> dict[str, Any]:
@@ -85,10 +85,9 @@ def test_streams_read_words_and_vectors_at_any_length(results: dict[str, Any]) -
 
 
 def test_compressors_read_vectors_at_any_length(results: dict[str, Any]) -> None:
-    """A length that is no multiple of 16 lost all vector loads. Blocks that are no power of two have none."""
-    narrow = Counter(each["name"] for each in list_compilations(results, "compressors") if 16 not in each["load_bytes"])
-    assert narrow.keys() <= {"quantized._encode_blocks", "sign._compute_norms", "sign._decode"}
-    assert narrow["quantized._encode_blocks"] <= 3  # the encodings with blocks of 100
+    """A length that is no multiple of 16 lost all vector loads. Those named here may read no vector of floats."""
+    narrow = {each["name"] for each in list_compilations(results, "compressors") if 16 not in each["load_bytes"]}
+    assert narrow <= {"quantizer._decode", "quantizer._join", "random_words._draw"}
 
 
 def test_compressors_and_trees_compile_only_at_the_start(results: dict[str, Any]) -> None:
