@@ -9,6 +9,9 @@ import atexit
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from inspect import getfile
 from threading import Lock, get_ident
 from typing import Any
 
@@ -76,11 +79,9 @@ class Loader:
             self._start_compiler()
 
     def _start_compiler(self) -> None:
-        name = self._call_loops.__name__
-        program = (
-            f"import sys; sys.path[:] = {[*map(str, sys.path)]!r}; "
-            f"from {self._call_loops.__module__} import {name}; {name}(*{self._arguments!r})"
-        )
+        call = (getfile(self._call_loops), self._call_loops.__module__, self._call_loops.__name__, self._arguments)
+        paths = [*map(str, sys.path)]
+        program = f"import sys; sys.path[:] = {paths!r}; from {__name__} import fill_cache; fill_cache{call!r}"
         silent: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
         try:
             self._compiler = subprocess.Popen([sys.executable, "-c", program], **silent)
@@ -89,3 +90,13 @@ class Loader:
         else:
             atexit.register(self._compiler.wait)  # handlers run in reverse order
             atexit.register(self._compiler.kill)  # the functions that it has finished stay in the cache
+
+
+def fill_cache(path: str, module: str, name: str, arguments: tuple[Any, ...]) -> None:
+    """Call a module's function that compiles its loops. The ranks of a host take turns, so only the first compiles."""
+    with open(path, "rb") as source:
+        with suppress(ImportError, OSError):  # Windows and NFS have no such lock
+            import fcntl
+
+            fcntl.flock(source, fcntl.LOCK_EX)
+        getattr(import_module(module), name)(*arguments)
