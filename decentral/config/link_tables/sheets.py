@@ -111,10 +111,11 @@ def split_sheet(text: str, separator: str | None = FIND) -> Cells:
     if "\0" in text:  # it would be an invisible part of a name
         raise csv.Error("it contains binary data")
     cells = split_table(_MARKDOWN.sub("", text), separator=separator, has_comments=True)
+    may_have_units = cells.separator is None and re.search(rb"[^\d\s.,{}]", cells.content) is not None
     for _, fields in cells.rows:
         while len(fields) > 1 and not fields[-1]:
             fields.pop()
-        if cells.separator is None and not "".join(fields).isdecimal():
+        if may_have_units:
             fields[:] = _join_units(fields)
     return cells
 

@@ -19,8 +19,8 @@ _PRIVATE = 0xE000  # the first of Unicode's characters for private use
 _MASK = {ord(sign): _PRIVATE + ord(sign) for sign in ' \t,;|#"()[]{}->'}
 _UNMASK = {masked: plain for plain, masked in _MASK.items()}
 _MASKED = re.compile("[\ue000-\ue07f]")
-_MAPPING = re.compile(r"""\{(?:['"](?:[^{}\n]|\{[^{}\n]*\})*)?\}""")
-_BRACKETS = re.compile(r"[(\[{][^()\[\]{}\n]*[)\]}]")
+_MAPPING = re.compile(r"""\{['"](?:[^{}\n]|\{[^{}\n]*\})*\}""")
+_BRACKETS = re.compile(r"[(\[{][^()\[\]{}\n]+[)\]}]")
 _HASH_IN_NAME = re.compile(r"(?<=[^\W\d])#(?=\w)")
 _NUMPY_SCALAR = re.compile(r"np\.(?:float|int|uint)\d+\((.*)\)")
 
