@@ -49,13 +49,17 @@ def check_counts(wait: bool = True) -> None:
     Args:
         wait: whether to wait for counts that have not arrived.
     """
-    while _pending:
-        number, arrived, build_error = _pending[0]
+    while True:
+        try:  # it is taken before it is looked at, since another thread may check too
+            oldest = _pending.popleft()
+        except IndexError:
+            return
+        number, arrived, build_error = oldest
         if not arrived.query():
             if not wait:
+                _pending.appendleft(oldest)
                 return
             arrived.synchronize()
-        _pending.popleft()
         if value := int(number):
             _pending.clear()
             raise build_error(value)

@@ -40,6 +40,8 @@ def select_largest(values: Tensor, k: int, block: int, reference: Tensor | None 
     h = to_optional_array(reference, values)
     if block < LONG_BLOCK or x.size % block:
         indices, selected, nonfinite = _select_exactly(x, h, k, block, ignored_bits)
+    elif block == x.size:
+        indices, selected, nonfinite = _select_by_sample(x, h, k, ignored_bits)
     else:
         starts = range(0, x.size, block)
         found = [_select_by_sample(x[at : at + block], h[at : at + block], k, ignored_bits) for at in starts]
