@@ -34,9 +34,9 @@ def error(topology: Topology, b: np.ndarray, alpha: float, visits: int, seed: in
     def pull(target: float) -> GradientFunction:
         return lambda x: LossAndGradient((x - target).square().sum() / 2, x - target)
 
-    algorithm = TOKEN_METHODS["sa-srrw"](local=sgd(1.0), alpha=alpha, decay=B, gamma_decay=A, visits=visits).on(
-        topology
-    )  # type: ignore[call-arg]
+    algorithm = TOKEN_METHODS["sa-srrw"](
+        local=sgd(1.0), alpha=alpha, decay=B, gamma_decay=A, visits=visits
+    ).for_topology(topology)  # type: ignore[call-arg]
     layout = (Block("x", (1,), 0),)
     peers = {n: Peer(n, len(b), lambda turn, n=n: topology.row(n), layout, seed) for n in range(len(b))}
     states = {n: algorithm.init(torch.zeros(1, dtype=torch.float64), peer) for n, peer in peers.items()}
@@ -52,7 +52,7 @@ def main(replicas: int, visits: int) -> None:
     graph = nx.convert_node_labels_to_integers(nx.karate_club_graph())
     b = np.array([1.0 if graph.nodes[n]["club"] == "Mr. Hi" else -1.0 for n in graph])
     topology = Topology.static("karate", nx.Graph(graph.edges), "metropolis")
-    chain = TOKEN_METHODS["sa-srrw"](local=sgd(1.0)).on(topology).chain
+    chain = TOKEN_METHODS["sa-srrw"](local=sgd(1.0)).for_topology(topology).chain
     assert chain is not None
     values, vectors = np.linalg.eigh(transition_matrix(chain).toarray())
     loads = ((b - b.mean()) @ vectors[:, :-1]) ** 2 * (1 + values[:-1]) / (1 - values[:-1])

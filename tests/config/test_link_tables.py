@@ -3,10 +3,6 @@
 A list of hosts was once taken for the first column of a matrix, which gave the slowest host unlimited links.
 """
 
-import csv
-import io
-import re
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,6 +13,7 @@ from decentral.config.networks import Network
 from decentral.config.units import RATES, TIMES, Quantity
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
+from tests.config.saved_tables import WAYS_TO_SAVE
 from tests.data.files import fault
 from tests.support.combinations import for_each_row
 
@@ -53,35 +50,6 @@ FORMS = {
     "iperf": (",a,b,c\na,,1.90 Gbits/sec,50.5 Mbits/sec\nb,,,40000 Kbits/sec\nc,,,", LINKS),
 }
 """Tables of three nodes, and their Mbit/s."""
-
-
-def quote_all(text: str) -> str:
-    quoted = io.StringIO()
-    csv.writer(quoted, quoting=csv.QUOTE_ALL).writerows(csv.reader(text.splitlines()))
-    return quoted.getvalue()
-
-
-def to_german(text: str) -> str:
-    return text.replace(",", ";").replace("50.5", "50,5").replace("1.9", "1,9").replace("1900", "1.900")
-
-
-WAYS_TO_SAVE: dict[str, Callable[[str], str]] = {
-    "as it is": str,
-    "on Windows": lambda text: "\ufeff" + text.replace("\n", "\r\n"),
-    "tabs": lambda text: text.replace(",", "\t"),
-    "bars": lambda text: text.replace(",", " | "),
-    "quoted": quote_all,
-    "thousands": lambda text: quote_all(text).replace("1900", "1,900"),
-    "German": to_german,
-    "declared separator": lambda text: "sep=;\n" + to_german(text),
-    "empty rows": lambda text: "\n" + text.replace("\n", "\n,,\n\n"),
-    "separators at the ends": lambda text: text.replace("\n", ",,\n"),
-    "a margin": lambda text: re.sub("(?m)^", ",", text),
-    "titles": lambda text: f"Links of 2024\nMeasured by Ann, Bob; and Eve\n\n{text}\nSource: our own runs",
-    "a comment": lambda text: f"# from a, to b\n{text}",
-    "lower case": str.lower,
-    "upper case": str.upper,
-}
 
 
 def read(folder: Path, text: str, quantity: Quantity = RATES, nodes: int = 3) -> Matrix:

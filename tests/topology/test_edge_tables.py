@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import decentral
-from tests.config.test_link_tables import WAYS_TO_SAVE
+from tests.config.saved_tables import WAYS_TO_SAVE
 from tests.data.files import fault
 from tests.support.combinations import for_each_row
 

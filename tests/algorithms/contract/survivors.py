@@ -28,7 +28,7 @@ def static(graph: nx.Graph) -> Topology:
 
 
 def surviving(topology: Topology, name: str = "mcgd", **settings: Any) -> TokenMethod:
-    return replace(TOKEN_METHODS[name](local=sgd(0.1), **settings).on(topology), survive=True)
+    return replace(TOKEN_METHODS[name](local=sgd(0.1), **settings).for_topology(topology), survive=True)
 
 
 def begun(algorithm: TokenMethod, topology: Topology) -> tuple[dict[int, Peer], dict[int, Any]]:

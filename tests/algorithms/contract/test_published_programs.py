@@ -37,7 +37,8 @@ def qsgd(s: int, is_biased: bool) -> Compress:
         if not norm:
             return x
         level_float = s * np.abs(x) / norm
-        draws = 1 - bits(key.node_stream, begin + np.arange(d)) * 2.0**-32
+        uniform = (bits(key.node_stream, begin + np.arange(d)) >> 16) * 2.0**-16
+        draws = np.where(x < 0, uniform, 1 - uniform)  # we round the signed level, and the program its magnitude
         level = np.floor(level_float) + (draws <= level_float - np.floor(level_float))
         scale = 1 / (min(d / s**2, np.sqrt(d) / s) + 1) if is_biased else 1.0
         return np.asarray(scale * np.sign(x) * norm * level / s)

@@ -129,7 +129,7 @@ def test_it_computes_its_equations(name: str, case: Case, visits: int, rounds: i
 
 def test_weight_decay_is_in_the_gradient() -> None:
     problem = Quadratics.draw(5)
-    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR, weight_decay=0.3), visits=5).on(graph(LOLLIPOP))
+    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR, weight_decay=0.3), visits=5).for_topology(graph(LOLLIPOP))
     run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 4)
     expected = oracle.mcgd(problem.starts()[0], walked(algorithm, 20)[0].tolist(), gradients(problem), LR, decay=0.3)
     np.testing.assert_allclose(tokens_of(run)[0].x.numpy(), expected, rtol=0, atol=1e-10)
@@ -237,7 +237,7 @@ def test_token_exchange_keeps_its_invariant_and_is_exact_with_heterogeneous_data
 def test_token_exchange_keeps_its_invariant_over_a_change_of_the_rate() -> None:
     """A gradient left the dual sum with another rate than it had come with, so the nodes agreed beside the optimum."""
     problem = Quadratics.draw(5)
-    algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=5)).on(graph(LOLLIPOP))
+    algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=5)).for_topology(graph(LOLLIPOP))
     run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 15)
     states = cast(list[ExchangeState], [*run.states.values()])
     assert LR / 10 in [pytest.approx(state.lr) for state in states]
@@ -349,7 +349,7 @@ def test_a_run_goes_on_from_what_a_checkpoint_holds(name: str, settings: dict[st
 
 def test_one_node_alone_is_sgd() -> None:
     problem = Quadratics.draw(1, noisy_rounds=10)
-    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR), visits=5).on(alone(1))
+    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR), visits=5).for_topology(alone(1))
     run = simulate(algorithm, alone(1), problem.answers(), problem.starts(), 4)
     expected = oracle.mcgd(problem.starts()[0], [0] * 20, gradients(problem), LR)
     np.testing.assert_allclose(run.final[0], expected, rtol=0, atol=1e-12)

@@ -26,7 +26,7 @@ SEED = 0  # of `play`'s peers
 
 def method(name: str, on: str = "social-32", lr: float = LR, **settings: Any) -> TokenMethod:
     """Build a method with letters, unless told otherwise; `test_routes` compares seeded routes with those."""
-    return TOKEN_METHODS[name](local=sgd(lr), **{"route": "letters"} | settings).on(graph(on))
+    return TOKEN_METHODS[name](local=sgd(lr), **{"route": "letters"} | settings).for_topology(graph(on))
 
 
 def start(problem: Quadratics) -> Matrix:

@@ -23,7 +23,7 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.surviving_loops import SETTINGS, SURVIVING
+from tests.integrations.loop.surviving_loops import SURVIVING
 from tests.runtime.health.logged_lines import list_lines
 from tests.support.event_log import EventLog
 
@@ -56,6 +56,7 @@ def train(
     rate: Callable[[int], float] = lambda _: 1.0,
     is_done: Callable[[], bool] = lambda: True,
     epochs: int = 3,
+    **settings: object,
 ) -> list[Outcome]:
     """Train for some epochs, and on until `is_done` and all nodes have averaged together, or one has diverged.
 
@@ -67,7 +68,7 @@ def train(
     def train_rank(world: World) -> Outcome:
         session, generator = Session(world), torch.Generator().manual_seed(world.rank)
         model = nn.Linear(6, 1, bias=False)
-        arguments = build_wrap_arguments(name, **SETTINGS.get(name, {}))
+        arguments = build_wrap_arguments(name, **settings)
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.03), **arguments)
         wrapped, scheduler, largest = session.find_wrapped(model), LambdaLR(optimizer, rate), 0.0
         membership = getattr(wrapped.driver, "membership", None)
@@ -102,7 +103,7 @@ def train(
     return on_ranks(NODES, work, wire="shared-memory", survive=survive)
 
 
-def train_with_a_bad_step(name: str, harm: str, *, survive: bool = True) -> list[Outcome]:
+def train_with_a_bad_step(name: str, harm: str, *, survive: bool = True, **settings: object) -> list[Outcome]:
     """Spoil one step of the victim, once it has taken enough of them to know their usual size."""
     steps: set[tuple[int, int]] = set()  # some methods make two passes in a step
     is_spoiled = Event()
@@ -115,7 +116,7 @@ def train_with_a_bad_step(name: str, harm: str, *, survive: bool = True) -> list
             HARMS[harm](at.model)
             is_spoiled.set()
 
-    return train(name, disturb, survive=survive, is_done=is_spoiled.is_set)
+    return train(name, disturb, survive=survive, is_done=is_spoiled.is_set, **settings)
 
 
 HARMS: dict[str, Callable[[Any], object]] = {
@@ -141,11 +142,8 @@ def test_a_bad_step_reaches_no_other_node(name: str, harm: str, event_log: Event
 @pytest.mark.parametrize("harm", ["one number", "nan"])
 @pytest.mark.parametrize("order", ["adapt-while-communicate", "combine-then-adapt"])
 @pytest.mark.long_except("adapt-while-communicate-nan")
-def test_the_order_of_mixing_hides_no_bad_step(
-    order: str, harm: str, event_log: EventLog, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(SETTINGS, "dsgd", {"algorithm": {"name": "dsgd", "order": order}})
-    assert train_with_a_bad_step("dsgd", harm)[VICTIM].loss < 0.2
+def test_the_order_of_mixing_hides_no_bad_step(order: str, harm: str, event_log: EventLog) -> None:
+    assert train_with_a_bad_step("dsgd", harm, algorithm={"name": "dsgd", "order": order})[VICTIM].loss < 0.2
     assert "most other nodes show nothing like it" in list_lines(event_log, "node_left_out")[0]
 
 

@@ -128,7 +128,7 @@ def test_explain_and_launch_count_nodes_and_ranks(tmp_path: Path, capsys: pytest
     write_experiment(tmp_path, ranks_per_node=1)
     file, documents = tmp_path / "e.yaml", []
     for ranks in (1, 8):
-        explain(file, [f"ranks_per_node={ranks}"], "100mbit", None, "1s", 1e9, json=True)
+        explain(file, [f"ranks_per_node={ranks}"], "100mbit", None, "1s", "1e9", json=True)
         documents.append(json.loads(capsys.readouterr().out))
     alone, divided = (each["passes"]["methods"][0] for each in documents)
     assert alone["limit"] == divided["limit"] == "link"

@@ -160,7 +160,9 @@ def run(algorithm: Algorithm, on: str, rounds: int, time: VirtualTime) -> tuple[
 
 def test_a_token_takes_a_gradient_and_a_hop_at_each_visit_and_its_notice_there_and_back() -> None:
     time = VirtualTime([1.0, 3.0], lambda i, j: SimulatedLink(0.125))
-    algorithm = TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", kernel="simple", visits=6).on(graph("path-2"))
+    algorithm = TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", kernel="simple", visits=6).for_topology(
+        graph("path-2")
+    )
     alike, found = run(algorithm, "path-2", 1, time)
     assert time.elapsed_s == 3 * 1.0 + 3 * 3.0 + 6 * 0.125 + 2 * 0.125
     assert all(same(alike.states[node], found.states[node]) for node in alike.states)
@@ -170,7 +172,7 @@ def test_a_token_takes_a_gradient_and_a_hop_at_each_visit_and_its_notice_there_a
 @pytest.mark.parametrize("settings", [{"visits": 7}, {"tokens": 5}, {"tokens": 4, "meeting": "average"}])
 def test_walking_models_are_those_of_lockstep(settings: dict[str, Any]) -> None:
     time = VirtualTime([0.1 * (node % 3) for node in range(8)], lambda i, j: SimulatedLink(0.01 * (1 + i), 1e4))
-    algorithm = TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", **settings).on(graph("ring-8"))
+    algorithm = TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", **settings).for_topology(graph("ring-8"))
     alike, found = run(algorithm, "ring-8", 3, time)
     assert all(same(alike.states[node], found.states[node]) for node in alike.states)
 
@@ -181,7 +183,10 @@ def test_a_token_that_is_lost_is_sent_again_and_there_are_never_two() -> None:
         [1.0] * 8, lambda i, j: wire, loss_generator=lambda i, j: build_generator(0, i, f"losses to {j}")
     )
     alike, found = run(
-        TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", visits=5).on(graph("ring-8")), "ring-8", 6, time
+        TOKEN_METHODS["mcgd"](local=sgd(0.05), route="letters", visits=5).for_topology(graph("ring-8")),
+        "ring-8",
+        6,
+        time,
     )
     assert all(same(alike.states[node], found.states[node]) for node in alike.states)
     assert sum(len(state.held) for state in found.states.values()) == 1  # type: ignore[attr-defined]
