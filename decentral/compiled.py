@@ -5,9 +5,11 @@ calls. A function is also compiled anew for each constant that a compiled caller
 """
 
 from collections.abc import Callable
-from functools import cached_property, update_wrapper
+from functools import cache, cached_property, update_wrapper
 from importlib import import_module
+from pathlib import Path
 from typing import Any, TypeVar, cast, overload
+from zlib import crc32
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -64,6 +66,10 @@ class _Subroutine:
         options: dict[str, Any] = {"nogil": True, "no_cfunc_wrapper": True, "no_cpython_wrapper": not callable(self)}
         # A check for division by zero would keep loops from being vectorized. Callers must not pass on their fastmath.
         options |= {"error_model": "numpy", "fastmath": False, **self._options}
+        # numba renews a cached function only when its own file changes, and would miss a changed callee or constant.
+        # The cache's file is named after the function.
+        package = ".".join(self._function.__module__.split(".")[:2])
+        self._function.__qualname__ = f"{self._function.__name__}_{_compute_checksum(package):08x}"
         try:
             return numba.njit(cache=True, **options)(self._function)
         except RuntimeError:  # no writable cache folder
@@ -84,3 +90,11 @@ class _CompiledFunction(_Subroutine):
 
     def __call__(self, *args: Any) -> Any:
         return self._compiled(*args)
+
+
+@cache
+def _compute_checksum(package: str) -> int:
+    """Return a checksum of the source files of a package, such as `decentral.primitives`."""
+    folders = getattr(import_module(package), "__path__", ())
+    files = sorted(file for folder in folders for file in Path(folder).rglob("*.py"))
+    return crc32(b"".join(file.read_bytes() for file in files))
