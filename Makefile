@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 run: $(VENV)/compiled
 	@echo "Six processes train on two sites, joined by one emulated link that takes 60"
 	@echo "steps to send the model. Each of nine methods trains for 13 s, at one seed."
-	@echo "The table shows what was measured. To name a winner takes six seeds, and a core"
+	@echo "The table shows what was measured. To name a winner takes six seeds, and two cores"
 	@echo "for each process or virtual time (docs/results/two-sites.md has the result):"
 	@echo "  $(BIN)/decentral speedup two_sites --simulated -s 'seeds=[0,1,2,3,4,5]'"
 	@$(BIN)/decentral speedup two_sites

@@ -19,7 +19,7 @@ def list_obstacles(methods: Sequence[MethodResult]) -> list[str]:
         obstacles.append(f"That needs {FEWEST_PAIRS} {methods[0].run_kind}s of each; found {counts[-2]}.")
     longest_wait = max((run.cpu_wait or 0.0 for run in runs), default=0.0)
     if longest_wait > MOST_CPU_WAIT:
-        obstacles.append(f"A run waited {longest_wait:.0%} of its time for a CPU; give each rank an idle core.")
+        obstacles.append(f"A run waited {longest_wait:.0%} of its time for a CPU; give each rank two idle cores.")
     if reason := next((run.unverified for run in runs if run.unverified), None):
         obstacles.append(f"{reason}; run all methods again, in a new folder.")
     return obstacles

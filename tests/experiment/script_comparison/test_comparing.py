@@ -272,7 +272,7 @@ def test_runs_that_lacked_processor_time_name_no_winner(tmp_path: Path) -> None:
         return add_ratios(record).ratios["script"].finding, build_verdict(build_comparison(record)).sentences[-1]
 
     assert judge(cpu_wait=0.05)[0] == "faster"
-    starved = "no difference shown", "A run waited 50% of its time for a CPU; give each rank an idle core."
+    starved = "no difference shown", "A run waited 50% of its time for a CPU; give each rank two idle cores."
     assert judge(cpu_wait=0.5) == judge(2, cpu_wait=None, other_cores=2.0) == judge(1, cpu_wait=None) == starved
     found.variants[0].momentum = 0.9
     found.variants[1].momentum = 0.0
