@@ -14,6 +14,7 @@ from typing import Any
 from weakref import ref
 
 import torch
+from numba.core import event
 from torch import Tensor, nn
 
 import decentral
@@ -71,7 +72,10 @@ def search_with_unwrap(methods: list[str]) -> None:
     decentral.unwrap(train("dsgd")[0])  # the first run opens what the job keeps, such as its port
     at_first = count_resources()
     for method in methods:
-        model, optimizer = train(method)
+        with event.install_recorder("numba:compile") as compilations:
+            model, optimizer = train(method)
+        if compilations.buffer:  # numba's compiler leaves cycles of garbage, which hold the frames of its callers
+            gc.collect()
         decentral.unwrap(model)
         check_freed(at_first, method, but=model)
         reference = ref(model)
