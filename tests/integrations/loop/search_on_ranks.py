@@ -51,10 +51,12 @@ def check_freed(at_first: dict[str, int], method: str, but: nn.Module | None = N
         sleep(0.01)
 
 
-def train(method: str, in_plain_loop: bool = False) -> tuple[nn.Module, Any]:
+def train(method: str, in_plain_loop: bool = False, **options: Any) -> tuple[nn.Module, Any]:
     settings = choose_settings(method)
     model = nn.Linear(WIDTH, WIDTH)
     arguments = {"algorithm": settings["algorithm"], "topology": settings["topology"]}
+    if options:
+        arguments["algorithm"] = {"name": method, **options}
     model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.01), **arguments)
 
     def compute_loss() -> Tensor:
@@ -86,7 +88,7 @@ def search_with_unwrap(methods: list[str]) -> None:
 
 def search_without_unwrap(methods: list[str]) -> None:
     """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use."""
-    kept, optimizer = train("streaming")
+    kept, optimizer = train("streaming", max_slowdown=1)  # so that exchanges keep the mean, whatever the ranks' speeds
     decentral.unwrap(train("dsgd")[0])
     torch.distributed.barrier()
     at_first = count_resources()
@@ -107,7 +109,7 @@ def search_without_unwrap(methods: list[str]) -> None:
         kept(torch.zeros(WIDTH)).sum().backward()
         optimizer.step()
     decentral.unwrap(kept)
-    assert abs(kept.weight.mean() - (decentral.size() - 1) / 2) < 0.2
+    assert abs(kept.weight.mean() - (decentral.size() - 1) / 2) < 0.2, kept.weight.mean()
 
 
 if __name__ == "__main__":
