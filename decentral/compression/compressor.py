@@ -140,7 +140,7 @@ class Compressor(Codec):
 
     def view_numbers(self, message: Tensor) -> Tensor:
         """View a linear message's numbers, whose mean over all nodes makes the message of the mean vector."""
-        return message[: self.summed_bytes].view(self.space.dtype)
+        return cut(message, slice(0, self.summed_bytes)).view(self.space.dtype)
 
     def allocate_message(self, device: torch.device | str = "cpu") -> Tensor:
         """Allocate a message `(bytes,)` of uint8 for one of the encodings to fill."""

@@ -56,13 +56,17 @@ class TensorSlice(NamedTuple):
         """Return the tensor's part of the message's numbers."""
         return cut(message, slice(self.message_start, self.message_start + self.message_size))
 
-    def view_factors(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        """Return views of P^T `(r, rows)` and Q^T `(r, columns)` in the message's numbers."""
-        split = self.message_start + self.rank * self.rows
-        return (
-            message[self.message_start : split].view(self.rank, self.rows),
-            message[split : self.message_start + self.message_size].view(self.rank, self.columns),
-        )
+    def view_factors(self, message: Tensor, *repeats: int) -> tuple[Tensor, Tensor]:
+        """Return views of P^T `(r, rows)` and Q^T `(r, columns)` in the message's numbers.
+
+        Args:
+            repeats: a further first dimension, for so many matrices of this shape that follow each other.
+        """
+        first = int(message.storage_offset()) + self.message_start
+        apart = [self.message_size] * len(repeats)
+        p = message.as_strided((*repeats, self.rank, self.rows), (*apart, self.rows, 1), first)
+        first += self.rank * self.rows
+        return p, message.as_strided((*repeats, self.rank, self.columns), (*apart, self.columns, 1), first)
 
 
 @dataclass(frozen=True)
@@ -120,14 +124,12 @@ class LowRank(InPlaceCompressor):
     def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:
         numbers = self.view_numbers(out)
         memory = self.init_memory(key, out.device) if source.memory is None else source.memory.to(out.device)
-        spare = _draw_spare(memory.numel(), memory.dtype, memory.device)
         counts = []
         start = 0
         for piece, repeats in self._runs:
             if piece.rank:
                 own = slice(start, start + repeats * piece.rank * piece.columns)
-                q, spare_q = (cut(vector, own).view(repeats, piece.rank, -1) for vector in (memory, spare))
-                counts += _factorize(source, piece, q, spare_q, numbers)
+                counts += _factorize(source, piece, cut(memory, own).view(repeats, piece.rank, -1), numbers)
                 start = own.stop
             else:
                 plain = piece.view_numbers(numbers)
@@ -150,26 +152,26 @@ class LowRank(InPlaceCompressor):
                 sink.put_(piece.view_numbers(parts), part)
 
 
-@lru_cache(maxsize=32)
-def _draw_spare(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return the random numbers that stand in for zero columns of all Q."""
-    return draw_uniform(torch.empty(size, dtype=dtype, device=device), 0).sub_(0.5)
+@lru_cache(maxsize=256)
+def _draw_spare(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the random numbers that stand in for zero columns of any Q^T of a shape."""
+    return draw_uniform(torch.empty(shape, dtype=dtype, device=device), 0).sub_(0.5)
 
 
-def _factorize(source: Source, piece: TensorSlice, q: Tensor, spare: Tensor, numbers: Tensor) -> list[Tensor]:
+def _factorize(source: Source, piece: TensorSlice, q: Tensor, numbers: Tensor) -> list[Tensor]:
     """Write the factors of a run of b matrices to the message, and replace their Q^T, `q: (b, r, columns)`.
 
     Returns:
         Counts of their elements that are not finite.
     """
-    repeats = len(q)
+    repeats = q.shape[0]
 
     def load(rows: slice, scratch: Tensor) -> Tensor:
         start = piece.locate(rows).start  # of several matrices, these are all rows
         return source.load_part(slice(start, start + scratch.numel()), scratch).view(repeats, -1, piece.columns)
 
-    largest = q.abs().amax(2, keepdim=True)
-    directions = torch.where(largest.bool(), q / largest, spare).mT
+    largest = torch.linalg.vector_norm(q, torch.inf, 2, keepdim=True)
+    directions = torch.where(largest.bool(), q / largest, _draw_spare(q.shape, q.dtype, q.device)).mT
     parts = [*split_range(q, piece.rows, repeats * piece.columns)]
     counts = []
     products = []
@@ -177,12 +179,13 @@ def _factorize(source: Source, piece: TensorSlice, q: Tensor, spare: Tensor, num
         matrices = load(rows, scratch)
         counts.append(count_nonfinite(matrices))
         products.append(torch.bmm(matrices, directions))
-    p = torch.linalg.qr(torch.cat(products, 1)).Q.mT
-    torch.bmm(p[..., rows], matrices, out=q)  # the last part is still loaded
+    is_whole = len(parts) == 1  # for a small matrix, each operation's overhead counts
+    p, sent_q = piece.view_factors(numbers, repeats)
+    p.copy_(torch.linalg.qr(products[0] if is_whole else torch.cat(products, 1)).Q.mT)
+    torch.bmm(p if is_whole else p[..., rows], matrices, out=q)  # the last part is still loaded
     for rows, scratch in parts[:-1]:
         q.baddbmm_(p[..., rows], load(rows, scratch))
-    written = cut(numbers, slice(piece.message_start, piece.message_start + repeats * piece.message_size))
-    torch.cat([p.flatten(1), q.flatten(1)], 1, out=written.view(repeats, -1))
+    sent_q.copy_(q)
     return counts
 
 
