@@ -159,6 +159,8 @@ class TreeState:
         model = find_owning_ddp(parameters[0], self)
         owned = parameters if model is None else [*model.parameters()]
         average.number_parameters(owned)
+        if model is not None:
+            average.bucket_bytes = model.bucket_bytes_cap
         self._models |= dict.fromkeys(owned, None if model is None else ref(model))
         return model
 

@@ -35,7 +35,6 @@ class TreeCommunication(DDPCommunication):
 
     Attributes:
         trees: averages buckets, once the ranks are connected.
-        bucket_bytes: from which on a bucket is full.
     """
 
     takes_averager = False
@@ -53,7 +52,7 @@ class TreeCommunication(DDPCommunication):
         # the model, as the method and the node do.
         self._routes = method.get_routes(world.size)
         self._bits: int = method.bits
-        self.bucket_bytes: float = method.bucket_mb * 2**20
+        self._bucket_bytes: float = method.bucket_mb * 2**20
         self._layout = layout
         self._world = world
         self._epoch = epoch
@@ -61,6 +60,7 @@ class TreeCommunication(DDPCommunication):
 
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
         self.trees = connect_trees(self._world, self._epoch, self._routes, self._bits, parameters, self._is_sharded)
+        self.trees.bucket_bytes = self._bucket_bytes
         self.transport = self.trees.lanes.name
         finalize(node, self.trees.lanes.close).atexit = False
         self._node = proxy(node)

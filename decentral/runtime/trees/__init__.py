@@ -3,6 +3,7 @@
 average.py        takes a bucket, and hands its stages to a lane; begin here
 lanes.py          runs stages in threads, over links between neighbors
 group_lanes.py    runs them over a process group of torch: gloo in those threads, NCCL on the GPU's streams
+runs.py           cuts DDP's first bucket, which is the whole model, to the size of the later ones
 hosts.py          the stages before and after the trees, if a node has several ranks
 accumulation.py   keeps the last mean of a script that accumulates gradients without `no_sync`
 sparse.py         the exact sum of a sparse gradient

@@ -25,6 +25,7 @@ from decentral.runtime.transport.gpu.devices import is_capturing_graph
 from decentral.runtime.trees.accumulation import Accumulation
 from decentral.runtime.trees.hosts import cut_rows, cut_shard, surround_with_node
 from decentral.runtime.trees.lanes import Lanes, RunStages
+from decentral.runtime.trees.runs import DEFAULT_BUCKET_BYTES, cut_into_runs, join_futures
 from decentral.runtime.trees.sparse import average_sparse_
 from decentral.topology.trees.hops import Stage
 from decentral.topology.trees.packing import Packing
@@ -97,6 +98,7 @@ class TreeAverage:
     Attributes:
         accumulation: keeps the means to which a script adds further gradients.
         masks: the parameters whose zeros are kept.
+        bucket_bytes: from which on a bucket is full, the same on all ranks. One that goes on is cut into runs.
     """
 
     def __init__(self, place: TreeRank, bits: int, lanes: Lanes, parameters: Iterable[Tensor] = ()) -> None:
@@ -110,6 +112,7 @@ class TreeAverage:
         self._count: StepCount | None = None  # of the latest step
         self.accumulation = Accumulation()
         self.masks = Masks()
+        self.bucket_bytes: float = DEFAULT_BUCKET_BYTES
         if self._terms > 1:
             dtypes = {parameter.dtype for parameter in self._numbers}
             for dtype in {torch.float32} if len(place.node_ranks) > 1 else dtypes:  # a node's ranks sum in float32
@@ -151,16 +154,37 @@ class TreeAverage:
             memory: this rank's; it is changed in the caller's thread, and its tensors until the future is done.
         """
         refuse_graph_capture()
-        device = self.lanes.device
         if self._count is None or self.begins_step(index):
-            self._count = memory.begin_step(device)
+            self._count = memory.begin_step(self.lanes.device)
         self._last_index = index
         if self._terms == 1:
             return self.lanes.submit(lambda _: None, gradient)
-        check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
         if gradient.is_sparse:
+            check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
             return self.lanes.submit(partial(self._run_sparse, gradient, check_mean), gradient)
-        prepare = self._prepare_shard(parameters, matrices, memory, self._count)
+        sizes = [matrix.size for matrix in matrices]
+        runs = cut_into_runs(sizes, self.bucket_bytes / gradient.itemsize)
+        if len(runs) == 1:
+            return self._average_run(gradient, parameters, matrices, memory, self._count)
+        parts = gradient.split_with_sizes([sum(sizes[run]) for run in runs])
+        futures = [
+            self._average_run(part, parameters[run], matrices[run], memory, self._count)
+            for part, run in zip(parts, runs, strict=True)
+        ]
+        return join_futures(futures, gradient)
+
+    def _average_run(
+        self,
+        gradient: Tensor,
+        parameters: Sequence[Tensor],
+        matrices: tuple[Matrix, ...],
+        memory: TreeMemory,
+        count: StepCount,
+    ) -> Future[Tensor]:
+        """Hand a dense bucket to a lane, or one run of its parameters."""
+        device = self.lanes.device
+        check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
+        prepare = self._prepare_shard(parameters, matrices, memory, count)
         node_ranks = self.place.node_ranks
         on_device = gradient.to(device)  # in this thread, whose stream has written the gradient
 

@@ -18,6 +18,7 @@ from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.ddp.tree_communication import TreeCommunication
 from decentral.runtime.shards import get_shard, wrap_shard
+from decentral.runtime.trees.runs import cut_into_runs
 
 
 class ShardGradients:
@@ -42,7 +43,7 @@ class ShardGradients:
         self._node = node
         self._communication = communication
         self._parameters = parameters
-        self._buckets = _form_buckets(parameters, communication.bucket_bytes)
+        self._buckets = _form_buckets(parameters, communication.trees.bucket_bytes)
         self._may_average = may_average
         self._on_begin = on_begin
         self._arrived: set[Tensor] = set()  # the parameters with a gradient of this backward pass
@@ -137,12 +138,5 @@ class ShardGradients:
 
 def _form_buckets(parameters: Sequence[nn.Parameter], bucket_bytes: float) -> list[list[nn.Parameter]]:
     """Group parameters from the last to the first, as their gradients usually arrive."""
-    buckets: list[list[nn.Parameter]] = []
-    room = 0.0
-    for parameter in reversed(parameters):
-        if room <= 0:
-            buckets.append([])
-            room = bucket_bytes
-        buckets[-1].append(parameter)
-        room -= get_shard(parameter).nbytes
-    return buckets
+    backward = [*reversed(parameters)]
+    return [backward[run] for run in cut_into_runs([get_shard(p).nbytes for p in backward], bucket_bytes)]
