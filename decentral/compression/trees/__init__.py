@@ -2,6 +2,7 @@
 
 bucket         the stages in which a node averages a bucket of gradients
 bucket_average runs them in one step, and deals with accumulated gradients and masks
+stars          has them as collectives, for the complete graph
 header         how nodes agree on the step, on accumulation and on masks, along with the norms
 masks          finds the parameters whose scattered zeros must be kept
 memory         what a node keeps between steps

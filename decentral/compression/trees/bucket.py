@@ -6,9 +6,10 @@ Buckets and slices only decide which blocks travel together, and change no bit o
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,12 +17,22 @@ from torch import Tensor
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
 from decentral.compression.trees.header import count_header_bytes
 from decentral.compression.trees.matrix import Matrix
+from decentral.compression.trees.stars import BlockStars, ByteStars, Combine
 from decentral.primitives.dispatch import can_run_kernels, runs_on_kernels
 from decentral.primitives.hops import decode_pieces_, encode_pieces_
 from decentral.primitives.pieces import Operands, Piece, PieceTable, Slot
 from decentral.primitives.quantizer import BLOCK
 from decentral.primitives.warm_up import prepare_tree_loops
-from decentral.topology.trees.hops import Chunk, Hop, Stage, Transfer, divide_among_trees, plan_hops
+from decentral.topology.trees.hops import (
+    Chunk,
+    Hop,
+    Stage,
+    Transfer,
+    divide_among_trees,
+    place_parts,
+    plan_byte_hops,
+    plan_hops,
+)
 from decentral.topology.trees.packing import Packing
 
 _GOLDEN_RATIO = 0.6180339887498949
@@ -35,6 +46,7 @@ class BucketRoutes:
 
     Attributes:
         starts: of each parameter in the bucket, and the bucket's length.
+        parts: the first block of each tree in the node's message, and the block after its last.
         sizes: the bytes of the bucket's norms with their header, and of one message for the whole bucket.
         bytes_sent: by this node in one average.
     """
@@ -53,17 +65,19 @@ class BucketRoutes:
         # By parameter, the bounds of each tree's blocks. The size decides which trees get the odd blocks.
         sizes = [slot.rows * slot.columns for slot in self.slots]
         self._shares = [divide_among_trees(packing, -(-size // BLOCK), size * _GOLDEN_RATIO % 1) for size in sizes]
-        self._bounds = [sum(bounds[tree] for bounds in self._shares) for tree in range(len(packing.weights) + 1)]
-        self.norm_hops, self.norm_buffer = _plan_byte_hops(packing, node, norm_starts[-1])
-        self.hops, self.block_buffer = plan_hops(packing, node, self._bounds, self.block_bytes)
-        self.sizes = (norm_starts[-1], self._bounds[-1] * self.block_bytes)
+        trees = range(len(packing.weights))
+        blocks = [sum(bounds[tree + 1] - bounds[tree] for bounds in self._shares) for tree in trees]
+        self.parts = place_parts(packing, node, blocks)
+        self.norm_hops, self.norm_buffer = plan_byte_hops(packing, node, norm_starts[-1])
+        self.hops, self.block_buffer = plan_hops(packing, node, self.parts, self.block_bytes)
+        self.sizes = (norm_starts[-1], sum(blocks) * self.block_bytes)
         self.bytes_sent = _count_sent(self.norm_hops) + _count_sent(self.hops) * self.block_bytes
 
     def list_pieces(self, chunk: Chunk) -> Iterator[Piece]:
         """Yield the runs of blocks that make up a chunk. A tree's part has its blocks of each parameter in turn."""
         tree = chunk.tree
         lengths = (bounds[tree + 1] - bounds[tree] for bounds in self._shares)
-        starts = [*accumulate(lengths, initial=self._bounds[tree])]
+        starts = [*accumulate(lengths, initial=self.parts[tree][0])]
         for index in range(bisect_right(starts, chunk.start) - 1, bisect_right(starts, chunk.stop - 1)):
             start = max(starts[index], chunk.start)
             blocks = min(starts[index + 1], chunk.stop) - start
@@ -79,56 +93,76 @@ class BucketProgram:
     Args:
         terms: the number of gradients in the sum, by which it is divided.
         device: on which the node computes and from which it sends.
-        has_collective: whether a stage may ask for a maximum over all nodes, in place of the norms' hops.
+        has_collective: whether hops are collectives, in place of sends and receives. It requires `has_all_stars`.
+        shares_collective: whether other shards take part in each collective too, with programs of their own. All of
+            them must then run `list_norm_stages` and `list_hop_stages` equally often.
     """
 
-    def __init__(self, routes: BucketRoutes, terms: int, device: torch.device, *, has_collective: bool = False) -> None:
+    def __init__(
+        self,
+        routes: BucketRoutes,
+        terms: int,
+        device: torch.device,
+        *,
+        has_collective: bool = False,
+        shares_collective: bool = False,
+    ) -> None:
         self.routes = routes
-        self._has_collective = has_collective
+        self._has_own_collective = has_collective and not shares_collective
+        self._block_stars = BlockStars(routes.parts, routes.node, routes.block_bytes) if has_collective else None
+        self._norms: _ByteHops | ByteStars = _ByteHops(routes.norm_hops, routes.norm_buffer)
+        if has_collective:
+            self._norms = ByteStars(routes.packing, routes.node, routes.sizes[0])
         by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
-        self._first_pieces = [*accumulate(map(len, by_hop), initial=0)]
+        self._piece_spans = [*pairwise(accumulate(map(len, by_hop), initial=0))]
         pieces = [piece for hop_pieces in by_hop for piece in hop_pieces]
         self.table = PieceTable(routes.slots, pieces, TREE_CODES[routes.bits], terms, device)
         if device.type == "cuda" and can_run_kernels(device):
             from decentral.primitives.kernels.hops import upload_tasks
 
             upload_tasks(self.table)  # on this thread's stream, for which all lanes wait
-        self._union_plans: dict[int, tuple[list[Hop], int]] = {}  # by the bytes of the vector
+        self._union_plans: dict[int, _ByteHops | ByteStars] = {}  # by the bytes of the vector
 
     def allocate(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> Operands:
         """Return the operands of one average, with new memory for its norms and messages."""
         routes = self.routes
-        norm_bytes = routes.sizes[0] if self._has_collective else routes.norm_buffer  # a collective needs no inbox
+        norm_bytes = routes.sizes[0] if self._has_own_collective else self._norms.buffer_bytes
         norms = gradient.new_empty(norm_bytes, dtype=torch.uint8)
         messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
         return Operands(norms, messages, errors, nonfinite, step)
 
     def list_norm_stages(self, operands: Operands) -> list[Stage[Tensor]]:
         """Return the stages that replace the node's header and norms by the maximum over all nodes."""
-        if self._has_collective:
-            return [Stage(lambda: None, maximum=operands.norms[: self.routes.sizes[0]])]
-        return _list_byte_stages(operands.norms, self.routes.norm_hops, _take_maxima)
+        if self._has_own_collective:
+            return [Stage(lambda: None, maximum=operands.norms)]
+        return self._norms.list_stages(operands.norms, _take_maxima)
 
     def list_hop_stages(self, gradient: Tensor, operands: Operands) -> list[Stage[Tensor]]:
         """Return the stages that make the gradient the mean, once the nodes have the same norms."""
-        routes = self.routes
-        stages = []
-        for hop, first, stop in zip(routes.hops, self._first_pieces, self._first_pieces[1:], strict=False):
-            sends = _view_spans(operands.messages, hop.sends, routes.block_bytes)
-            receives = _view_spans(operands.messages, hop.receives, routes.block_bytes)
-            stages.append(Stage(partial(encode_pieces_, gradient, operands, self.table, first, stop), sends, receives))
-        return [*stages, Stage(partial(decode_pieces_, gradient, operands, self.table))]
+        encodings = [partial(encode_pieces_, gradient, operands, self.table, *span) for span in self._piece_spans]
+        decoding = Stage[Tensor](partial(decode_pieces_, gradient, operands, self.table))
+        if self._block_stars is not None:
+            return [*self._block_stars.list_stages(operands.messages, *encodings), decoding]
+        view = partial(_view_spans, operands.messages, unit_bytes=self.routes.block_bytes)
+        hops = zip(encodings, self.routes.hops, strict=True)
+        return [*(Stage(encode, view(hop.sends), view(hop.receives)) for encode, hop in hops), decoding]
 
     def list_union_stages(self, parts: Sequence[Tensor]) -> tuple[Sequence[Tensor], list[Stage[Tensor]]]:
         """Return copies of some vectors of uint8, and the stages that set each bit of them that any node has set."""
         sizes = [*map(len, parts)]
         nbytes = sum(sizes)
         if nbytes not in self._union_plans:
-            self._union_plans[nbytes] = _plan_byte_hops(self.routes.packing, self.routes.node, nbytes)
-        hops, buffer_bytes = self._union_plans[nbytes]
-        buffer = parts[0].new_empty(buffer_bytes)
+            self._union_plans[nbytes] = self._plan_union(nbytes)
+        plan = self._union_plans[nbytes]
+        buffer = parts[0].new_empty(plan.buffer_bytes)
         union = torch.cat([*parts], out=buffer[:nbytes])
-        return union.split(sizes), _list_byte_stages(buffer, hops, _take_union)  # type: ignore[no-untyped-call]
+        return union.split_with_sizes(sizes), plan.list_stages(buffer, _take_union)
+
+    def _plan_union(self, nbytes: int) -> "_ByteHops | ByteStars":
+        routes = self.routes
+        if self._has_own_collective:  # another shard may have no mask, and would not join the collective
+            return ByteStars(routes.packing, routes.node, nbytes)
+        return _ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes))
 
 
 def prepare_averages(bits: int, like: Tensor) -> None:
@@ -142,29 +176,23 @@ def prepare_averages(bits: int, like: Tensor) -> None:
 
 def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:
     """Return the bytes that a node sends in the stages of `list_union_stages`, for vectors of so many bytes."""
-    return _count_sent(_plan_byte_hops(packing, node, nbytes)[0])
+    return _count_sent(plan_byte_hops(packing, node, nbytes)[0])
 
 
-def _plan_byte_hops(packing: Packing, node: int, nbytes: int) -> tuple[list[Hop], int]:
-    return plan_hops(packing, node, divide_among_trees(packing, nbytes), 1)
+class _ByteHops(NamedTuple):
+    """The all-reduce of a vector of bytes by sends and receives. Its buffer begins with the vector."""
 
+    hops: list[Hop]
+    buffer_bytes: int
 
-def _list_byte_stages(
-    buffer: Tensor, hops: Sequence[Hop], combine_: Callable[[Tensor, Tensor], None]
-) -> list[Stage[Tensor]]:
-    """Return the stages of an all-reduce in which `combine_(own, received)` takes in the rows of a node's children."""
+    def list_stages(self, buffer: Tensor, combine_: Combine) -> list[Stage[Tensor]]:
+        def combine_chunks(chunks: Sequence[Chunk]) -> None:
+            for _, start, stop, inbox, children in chunks:
+                if children:
+                    combine_(buffer[start:stop], buffer[inbox : inbox + children * (stop - start)].view(children, -1))
 
-    def combine_chunks(chunks: Sequence[Chunk]) -> None:
-        for _, start, stop, inbox, children in chunks:
-            if children:
-                combine_(buffer[start:stop], buffer[inbox : inbox + children * (stop - start)].view(children, -1))
-
-    return [
-        Stage(
-            partial(combine_chunks, hop.sums), _view_spans(buffer, hop.sends, 1), _view_spans(buffer, hop.receives, 1)
-        )
-        for hop in hops
-    ]
+        view = partial(_view_spans, buffer, unit_bytes=1)
+        return [Stage(partial(combine_chunks, hop.sums), view(hop.sends), view(hop.receives)) for hop in self.hops]
 
 
 def _take_maxima(own: Tensor, received: Tensor) -> None:
@@ -172,8 +200,11 @@ def _take_maxima(own: Tensor, received: Tensor) -> None:
 
 
 def _take_union(own: Tensor, received: Tensor) -> None:
-    for row in received:
-        own.bitwise_or_(row)
+    while len(received) > 1:  # torch has no such reduction, and a launch for each of many nodes would be slow
+        half = len(received) // 2
+        received[:half].bitwise_or_(received[-half:])
+        received = received[:-half]
+    own.bitwise_or_(received[0])
 
 
 def _view_spans(buffer: Tensor, transfers: Sequence[Transfer], unit_bytes: int) -> list[tuple[int, Tensor]]:

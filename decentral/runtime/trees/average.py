@@ -63,6 +63,21 @@ class TreeRank:
         """Return the rank of a node that has this rank's index, and so its shard."""
         return node * self.ranks_per_node + self.rank % self.ranks_per_node
 
+    def address(self, stage: Stage[Tensor]) -> Stage[Tensor]:
+        """Return a stage with this rank's counterparts in place of nodes."""
+        if (exchange := stage.all_to_all) is not None:
+            sent, received = self._spread(exchange.sent_sizes), self._spread(exchange.received_sizes)
+            return stage._replace(all_to_all=exchange._replace(sent_sizes=sent, received_sizes=received))
+        return stage._replace(
+            sends=[(self.find_counterpart(node), message) for node, message in stage.sends],
+            receives=[(self.find_counterpart(node), message) for node, message in stage.receives],
+        )
+
+    def _spread(self, by_node: list[int]) -> list[int]:
+        by_rank = [0] * (self.nodes * self.ranks_per_node)
+        by_rank[self.find_counterpart(0) :: self.ranks_per_node] = by_node
+        return by_rank
+
     def list_neighbors(self) -> list[int]:
         """Return the ranks with which this one exchanges gradients, in ascending order."""
         counterparts = map(self.find_counterpart, self.packing.list_neighbors(self.node))
@@ -265,12 +280,15 @@ class TreeAverage:
     def _find_program(self, matrices: tuple[Matrix, ...]) -> BucketProgram:
         if matrices not in self._programs:
             place = self.place
-            # Only with a star at each node are all pairs of ranks edges, which a collective may use.
-            are_stars = place.packing.depth == 1 and len(place.packing.weights) == place.nodes
-            has_collective = self.lanes.has_collectives and are_stars and place.ranks_per_node == 1
+            # FSDP's shards may fill their buckets at different parameters, and all would have to join a collective.
+            has_collective = self.lanes.has_collectives and place.packing.has_all_stars and not place.is_sharded
             routes = BucketRoutes(matrices, place.packing, place.node, self._bits)
             self._programs[matrices] = BucketProgram(
-                routes, self._terms, self.lanes.device, has_collective=has_collective
+                routes,
+                self._terms,
+                self.lanes.device,
+                has_collective=has_collective,
+                shares_collective=place.ranks_per_node > 1,
             )
         return self._programs[matrices]
 
@@ -278,9 +296,4 @@ class TreeAverage:
         """Return stages with ranks in place of nodes."""
         if self.place.ranks_per_node == 1:
             return stages
-        return [
-            stage._replace(sends=self._address(stage.sends), receives=self._address(stage.receives)) for stage in stages
-        ]
-
-    def _address(self, messages: Sequence[tuple[int, Tensor]]) -> list[tuple[int, Tensor]]:
-        return [(self.place.find_counterpart(node), message) for node, message in messages]
+        return [*map(self.place.address, stages)]

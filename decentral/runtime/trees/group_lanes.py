@@ -1,7 +1,8 @@
 """Lanes over the sends and receives of one of torch's process groups. They add no group and no communicator.
 
-Over NCCL a stage is one group of sends and receives. All ranks queue the stages of all buckets in the same order, so
-none can wait for ever, and the host waits for none.
+Over NCCL a stage is one collective, or one group of sends and receives. All ranks queue the stages of all buckets in
+the same order, so none can wait for ever, and the host waits for none. Over gloo, lanes are threads. Their collectives
+would have no common order, among themselves and with the script's, so they only send and receive.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -124,3 +125,6 @@ class BatchLanes(Lanes):
             transfer_batch(self._group, stage.sends, stage.receives)
             if stage.maximum is not None:
                 dist.all_reduce(stage.maximum, dist.ReduceOp.MAX, self._group)
+            if stage.all_to_all is not None:
+                sent, sent_sizes, received, received_sizes = stage.all_to_all
+                dist.all_to_all_single(received, sent, received_sizes, sent_sizes, self._group)

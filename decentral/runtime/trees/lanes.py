@@ -45,7 +45,7 @@ class Lanes(ABC):
     Attributes:
         name: of the transport.
         device: whose memory the lanes send, and on which jobs compute.
-        has_collectives: whether a stage may have a `maximum`.
+        has_collectives: whether a stage may have a `maximum` or an `all_to_all`.
     """
 
     name: str

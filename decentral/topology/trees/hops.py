@@ -1,7 +1,7 @@
 """One node's transfers in an all-reduce along the trees of a packing, stage by stage; `packing.py` has the timetable.
 
-The node's buffer begins with its own message, tree after tree. The result later takes the place of that message. The
-inbox follows, with room for each message of a child. Positions count units, which may be bytes or blocks.
+The node's buffer begins with its own message, which has a part for each tree. The result later takes the place of that
+message. The inbox follows, with room for each message of a child. Positions count units, which may be bytes or blocks.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,6 +16,22 @@ from decentral.topology.trees.packing import Packing
 Message = TypeVar("Message")
 
 
+class AllToAll(NamedTuple, Generic[Message]):
+    """One collective in which a node sends a part of one vector to each node, and receives the parts of another.
+
+    The sizes are those of the parts, by node.
+    """
+
+    sent: Message
+    sent_sizes: list[int]
+    received: Message
+    received_sizes: list[int]
+
+    def reverse(self) -> "AllToAll[Message]":
+        """Return the collective that takes each part back."""
+        return AllToAll(self.received, self.received_sizes, self.sent, self.sent_sizes)
+
+
 class Stage(NamedTuple, Generic[Message]):
     """A node computes, then sends and receives, and begins its next stage once all has arrived.
 
@@ -25,12 +41,14 @@ class Stage(NamedTuple, Generic[Message]):
     Attributes:
         sends, receives: messages with the node at the other end.
         maximum: is replaced by its elementwise maximum over all nodes, by a collective.
+        all_to_all: takes the place of a send to each node, and of a receive from each.
     """
 
     compute: Callable[[], object]
     sends: Sequence[tuple[int, Message]] = ()
     receives: Sequence[tuple[int, Message]] = ()
     maximum: Message | None = None
+    all_to_all: AllToAll[Message] | None = None
 
 
 class Chunk(NamedTuple):
@@ -66,18 +84,29 @@ def divide_among_trees(packing: Packing, units: int, phase: float = 0.5) -> list
     return [0, *np.minimum(inner, units).tolist(), units]
 
 
-def plan_hops(packing: Packing, node: int, bounds: Sequence[int], unit_bytes: int) -> tuple[list[Hop], int]:
+def place_parts(packing: Packing, node: int, sizes: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the start and stop of each tree's part in a node's message, which ends with those of its own roots.
+
+    What the node sends to other roots is then one span, as a collective needs it.
+    """
+    order = np.argsort(packing.parents[:, node] < 0, kind="stable")
+    stops = np.empty(len(sizes), np.int64)
+    stops[order] = np.cumsum(np.asarray(sizes)[order])
+    return [(stop - size, stop) for size, stop in zip(sizes, stops.tolist(), strict=True)]
+
+
+def plan_hops(packing: Packing, node: int, parts: Sequence[tuple[int, int]], unit_bytes: int) -> tuple[list[Hop], int]:
     """Return a node's hops, of which all nodes have equally many, and the units of its buffer.
 
     Args:
-        bounds: of each tree's part in the node's own message.
+        parts: the start and stop of each tree's part in the node's own message.
         unit_bytes: the size of a unit, by which the number of slices is chosen.
     """
-    slices = packing.count_slices(bounds[-1] * unit_bytes)
+    inbox = max(stop for _, stop in parts)
+    slices = packing.count_slices(inbox * unit_bytes)
     depth = packing.depth
     hops = [Hop() for _ in range(slices + max(2 * depth - 1, 0))]
-    inbox = bounds[-1]
-    for tree, (first, last) in enumerate(pairwise(bounds)):
+    for tree, (first, last) in enumerate(parts):
         if first == last:
             continue
         parent = int(packing.parents[tree, node])
@@ -101,3 +130,8 @@ def plan_hops(packing: Packing, node: int, bounds: Sequence[int], unit_bytes: in
         # Each node begins with the receiver after itself. In a common order, all would queue at the same receiver.
         hop.sends.sort(key=lambda transfer: (transfer.neighbor < node, transfer.neighbor))
     return hops, inbox
+
+
+def plan_byte_hops(packing: Packing, node: int, nbytes: int) -> tuple[list[Hop], int]:
+    """Return what `plan_hops` does, for a vector of bytes in which the trees' parts follow each other."""
+    return plan_hops(packing, node, [*pairwise(divide_among_trees(packing, nbytes))], 1)

@@ -41,6 +41,13 @@ class Packing:
         """The largest depth of all trees; 0 for one node."""
         return int(self.depths.max())
 
+    @cached_property
+    def has_all_stars(self) -> bool:
+        """Whether tree i is the star of node i, for each node, and needs no slices. A hop is then an all-to-all."""
+        trees, nodes = self.parents.shape
+        is_rooted_in_order = trees == nodes and bool((self.parents.diagonal() < 0).all())
+        return is_rooted_in_order and self.depth == 1 and not self.excess_s_per_byte
+
     def count_slices(self, nbytes: int) -> int:
         """Return into how many slices each part of a message of `nbytes` in all is cut for pipelining.
 
