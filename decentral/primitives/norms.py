@@ -40,20 +40,20 @@ LARGEST_WEIGHT = LEAST_WEIGHT + (255 << WEIGHT_SHIFT)
 def measure_norms_(gradient: Tensor, norms: Tensor, table: PieceTable) -> None:
     """Write the codes of each parameter of a bucket's `gradient: (d,)` into their place in `norms`."""
     for start, rows, columns, first_code in table.slots:
-        codes = measure_norms(gradient[start : start + rows * columns].view(rows, columns).float())
+        codes = measure_norms(gradient[start : start + rows * columns].view(rows, columns))
         norms[first_code : first_code + len(codes)] = codes
 
 
 def measure_norms(gradient: Tensor) -> Tensor:
-    """Return the codes of a gradient `(rows, columns)` in float32, as `(rows + 2 columns,)` uint8."""
+    """Return the codes of a gradient `(rows, columns)`, as `(rows + 2 columns,)` uint8."""
     rows, columns = gradient.shape
     # The loop takes over in the middle of a run. In float64, the order of its sums changes no code.
     wide = torch.float64 if gradient.is_cpu else torch.float32
     row_codes = []
     sums = gradient.new_zeros(columns, dtype=wide)
-    largest, peaks = gradient.new_zeros(2, columns)
+    largest, peaks = gradient.new_zeros(2, columns, dtype=torch.float32)
     for part in gradient.split(-(-CACHED_ELEMENTS // columns) if gradient.is_cpu else rows):  # type: ignore[no-untyped-call]
-        magnitudes = part.abs()
+        magnitudes = part.float().abs()
         peaks = torch.maximum(peaks, magnitudes.amax(0))
         row_codes.append(_encode_norms((magnitudes.sum(1, dtype=wide) / columns).float()))
         relative = magnitudes.div_(_decode_norms(row_codes[-1]).clamp(min=LEAST_DIVISOR)[:, None])

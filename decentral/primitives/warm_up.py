@@ -21,10 +21,15 @@ def prepare_sweeps(like: Tensor) -> None:
         load_sweep_loop(like.dtype)
 
 
+def choose_loop_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which the loops of the tree all-reduce take a gradient; other floats need a copy."""
+    return dtype if dtype is torch.bfloat16 else torch.float32
+
+
 def prepare_tree_loops(like: Tensor) -> None:
     """Prepare the loops of the tree all-reduce, if gradients like this one are in main memory."""
     if _is_timed and like.is_cpu:
-        load_tree_loops()
+        load_tree_loops(like.dtype)
 
 
 def load_sweep_loop(dtype: torch.dtype) -> None:
@@ -35,9 +40,9 @@ def load_sweep_loop(dtype: torch.dtype) -> None:
         LOADERS[dtype].load()
 
 
-def load_tree_loops() -> None:
-    """Load the loops of the tree all-reduce. Compile those that numba's cache lacks."""
+def load_tree_loops(dtype: torch.dtype = torch.float32) -> None:
+    """Load the loops of the tree all-reduce for gradients of a dtype. Compile those that numba's cache lacks."""
     from decentral.primitives.loops import hops, norms
 
-    norms.LOADER.load()
-    hops.LOADER.load()
+    norms.LOADERS[choose_loop_dtype(dtype)].load()
+    hops.LOADERS[choose_loop_dtype(dtype)].load()

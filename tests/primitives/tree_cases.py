@@ -70,6 +70,7 @@ def list_buckets() -> Iterator[Bucket]:
         yield build_bucket(MATRICES, bits, draw_gradient(MATRICES, bits))
     for bits in (2, 32):
         yield from (build_bucket(small, bits, draw_gradient(small).double().div(3).to(dtype)) for dtype in DTYPES)
+    yield from (build_bucket(MATRICES, bits, draw_gradient(MATRICES).bfloat16()) for bits in (4, 16))
     for bits in (2, 4):
         for factor in (0.0, 1e-38, 1e37):
             gradient, operands, table = build_bucket(small, bits, draw_gradient(small) * factor)

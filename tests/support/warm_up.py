@@ -23,6 +23,7 @@ if __name__ == "__main__":
         compression.warm_up(compression.to_section(name), torch.float32)
     for dtype in (torch.float32, torch.float64):
         load_sweep_loop(dtype)
-    load_tree_loops()
+    for dtype in (torch.float32, torch.bfloat16):
+        load_tree_loops(dtype)
     for module in LATE_IMPORTS:
         import_module(module)

@@ -34,3 +34,21 @@ def to_bfloat16(value: Any) -> Any:
 def from_bfloat16(bits: Any) -> Any:
     """Return the float32 of the bits of a bfloat16."""
     return from_bits(np.int32(bits) << 16)
+
+
+@subroutine(forceinline=True)
+def load_float(vector: Any, at: Any) -> Any:
+    """Return an element of an array of float32, or of int16 with the bits of bfloat16, as float32."""
+    stored = vector[np.uintp(at)]
+    if isinstance(stored, np.int16):
+        return from_bfloat16(stored)
+    return np.float32(stored)
+
+
+@subroutine(forceinline=True)
+def store_float(vector: Any, at: Any, value: Any) -> None:
+    """Write a float32 to an element of such an array."""
+    if isinstance(vector[np.uintp(at)], np.int16):
+        vector[np.uintp(at)] = to_bfloat16(value)
+    else:
+        vector[np.uintp(at)] = value

@@ -9,9 +9,9 @@ from torch import Tensor
 from decentral.compiled import jit, subroutine
 from decentral.primitives.hops import FEEDBACK, KEPT_RATIO
 from decentral.primitives.loops.bits import fill_bytes, split_bytes
-from decentral.primitives.loops.floats import from_bfloat16, to_bfloat16, to_bits
+from decentral.primitives.loops.floats import from_bfloat16, load_float, store_float, to_bfloat16, to_bits
 from decentral.primitives.loops.loading import Loader
-from decentral.primitives.loops.norms import is_flat, write_scales
+from decentral.primitives.loops.norms import STORED_AS, is_flat, view_stored, write_scales
 from decentral.primitives.loops.rotation import begin_rotating_back, draw_signs, end_rotating_back, rotate
 from decentral.primitives.loops.short_blocks import decode_eight, fit_unbiased
 from decentral.primitives.loops.tiles import (
@@ -34,17 +34,17 @@ uint = np.uintp
 _PIECE = np.dtype([(name, np.int64) for name in Piece._fields])
 
 
-def call_loops() -> None:
-    """Make numba load the loops."""
+def call_loops(stored: str) -> None:
+    """Make numba load the loops for gradients of a NumPy type."""
     pieces = np.zeros(0, _PIECE)
-    floats, words = np.zeros(0, f32), np.zeros(0, np.uint16)
+    gradient, errors, words = np.zeros(0, stored), np.zeros(0, f32), np.zeros(0, np.uint16)
     for loop in (_encode_levels, _decode_levels):
-        loop(pieces, create_tile(), floats, np.zeros(4, np.uint8), words, floats, np.zeros(2, np.int32), 1, 1, 1)
-    _encode_floats(pieces, floats, words, 1, 16)
-    _decode_floats(pieces, floats, words, 16)
+        loop(pieces, create_tile(), gradient, np.zeros(4, np.uint8), words, errors, np.zeros(2, np.int32), 1, 1, 1)
+    _encode_floats(pieces, gradient, words, 1, 16)
+    _decode_floats(pieces, gradient, words, 16)
 
 
-LOADER = Loader(call_loops)
+LOADERS = {dtype: Loader(call_loops, stored) for dtype, stored in STORED_AS.items()}
 
 
 def encode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable, first: int, stop: int) -> None:
@@ -53,7 +53,7 @@ def encode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable, firs
         return NotImplemented  # type: ignore[no-any-return]
     if table.is_rotated:
         return _encode_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits)
-    return _encode_floats(pieces, gradient.detach().numpy(), _view_words(operands), table.nodes, table.bits)
+    return _encode_floats(pieces, view_stored(gradient), _view_words(operands), table.nodes, table.bits)
 
 
 def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> None:
@@ -63,14 +63,14 @@ def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> N
     if table.is_rotated:
         _decode_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits)
     else:
-        _decode_floats(pieces, gradient.detach().numpy(), _view_words(operands), table.bits)
+        _decode_floats(pieces, view_stored(gradient), _view_words(operands), table.bits)
     return torch.autograd.graph.increment_version(gradient)  # torch has not seen the writes
 
 
 def _can_run(gradient: Tensor, operands: Operands, table: PieceTable, pieces: int) -> bool:
     if not is_flat(gradient, table) or (operands.has_feedback and not is_flat(operands.errors, table)):
         return False
-    return LOADER.is_ready(table.size * pieces // max(len(table.pieces), 1), pieces)
+    return LOADERS[gradient.dtype].is_ready(table.size * pieces // max(len(table.pieces), 1), pieces)
 
 
 def _view_words(operands: Operands) -> Any:
@@ -79,7 +79,7 @@ def _view_words(operands: Operands) -> Any:
 
 def _view_arrays(gradient: Tensor, operands: Operands) -> tuple[Any, Any, Any, Any, Any, Any]:
     norms, errors, nonfinite = operands.norms.numpy(), operands.errors.numpy(), operands.nonfinite.numpy()
-    return create_tile(), gradient.detach().numpy(), norms, _view_words(operands), errors, nonfinite
+    return create_tile(), view_stored(gradient), norms, _view_words(operands), errors, nonfinite
 
 
 @jit
@@ -105,7 +105,7 @@ def _encode_levels(
                 _feed_back(tile, gradient, errors, start, count, f32(nodes), are_errors_valid)
             else:
                 for i in range(count):
-                    tile.others[i] = _divide(gradient[uint(start + i)], tile.factors[i])
+                    tile.others[i] = _divide(load_float(gradient, start + i), tile.factors[i])
             for i in range(count, TILE):
                 tile.others[uint(i)] = 0
             rotate(tile)
@@ -145,7 +145,7 @@ def _decode_levels(
                     nonfinite[step & 1] = step
             _rotate_codes_back(tile, bits)
             for i in range(count):
-                gradient[uint(start + i)] = tile.others[i] * share * tile.factors[i]
+                store_float(gradient, start + i, tile.others[i] * share * tile.factors[i])
 
 
 @jit
@@ -157,7 +157,7 @@ def _encode_floats(pieces: Any, gradient: Any, messages: Any, nodes: Any, bits: 
         for skipped in range(0, piece.blocks, BLOCKS):
             blocks, start, count = _locate_tile(piece, skipped)
             for i in range(count):
-                total[i] = gradient[uint(start + i)] * share
+                total[i] = load_float(gradient, start + i) * share
             for i in range(count, blocks * BLOCK):
                 total[uint(i)] = 0
             for child in range(piece.children):
@@ -184,7 +184,7 @@ def _decode_floats(pieces: Any, gradient: Any, messages: Any, bits: Any) -> None
         first = piece.message * BLOCK
         for i in range(min(piece.blocks * BLOCK, piece.rows * piece.columns - piece.first * BLOCK)):
             at = uint(first + i)
-            gradient[uint(start + i)] = from_bfloat16(messages[at]) if bits == 16 else floats[at]
+            store_float(gradient, start + i, from_bfloat16(messages[at]) if bits == 16 else floats[at])
 
 
 @subroutine
@@ -219,7 +219,7 @@ def _feed_back(tile: Any, gradient: Any, errors: Any, start: Any, count: Any, no
         fed_back = -limit if fed_back < -limit else fed_back
         fed_back = (limit if fed_back > limit else fed_back) + f32(0)
         errors[at] = fed_back * f32(KEPT_RATIO)
-        tile.others[i] = _divide(gradient[at] + fed_back, tile.factors[i])
+        tile.others[i] = _divide(load_float(gradient, at) + fed_back, tile.factors[i])
 
 
 @tile_step

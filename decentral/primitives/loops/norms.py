@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from decentral.compiled import jit, subroutine
-from decentral.primitives.loops.floats import from_bits, to_bits
+from decentral.primitives.loops.floats import from_bits, load_float, to_bits
 from decentral.primitives.loops.loading import Loader
 from decentral.primitives.norms import (
     LARGEST_NORM,
@@ -22,25 +22,32 @@ from decentral.primitives.norms import (
 from decentral.primitives.pieces import PieceTable, Slot
 
 f32 = np.float32
+STORED_AS = {torch.float32: "float32", torch.bfloat16: "int16"}
+"""The NumPy types in which the loops take the gradients of a dtype; see `load_float`."""
 
 
-def call_loop() -> None:
-    """Make numba load the loop."""
-    _measure(np.zeros((0, len(Slot._fields)), np.int64), np.zeros(0, f32), np.zeros(0, np.uint8))
+def call_loop(stored: str) -> None:
+    """Make numba load the loop for gradients of a NumPy type."""
+    _measure(np.zeros((0, len(Slot._fields)), np.int64), np.zeros(0, stored), np.zeros(0, np.uint8))
 
 
-LOADER = Loader(call_loop)
+LOADERS = {dtype: Loader(call_loop, stored) for dtype, stored in STORED_AS.items()}
 
 
 def measure_norms_(gradient: Tensor, norms: Tensor, table: PieceTable) -> None:
-    if not (is_flat(gradient, table) and LOADER.is_ready(table.size, len(table.slots))):
+    if not (is_flat(gradient, table) and LOADERS[gradient.dtype].is_ready(table.size, len(table.slots))):
         return NotImplemented  # type: ignore[no-any-return]
-    return _measure(table.slot_fields, gradient.detach().numpy(), norms.numpy())
+    return _measure(table.slot_fields, view_stored(gradient), norms.numpy())
 
 
 def is_flat(vector: Tensor, table: PieceTable) -> bool:
     """Return whether the loops can take a vector as the elements of a bucket."""
-    return vector.dtype is torch.float32 and vector.is_contiguous() and len(vector) >= table.size
+    return vector.dtype in STORED_AS and vector.is_contiguous() and len(vector) >= table.size
+
+
+def view_stored(gradient: Tensor) -> Any:
+    """Return the array in which the loops take a gradient."""
+    return gradient.detach().view(getattr(torch, STORED_AS[gradient.dtype])).numpy()
 
 
 @jit
@@ -103,15 +110,15 @@ def _add_rows(sums: Any, largest: Any, peaks: Any, gradient: Any, starts: Any, i
     """Add two rows to their columns. Return the sums of two further rows, which arrive from memory meanwhile."""
     third = fourth = 0.0
     for column in range(sums.size):
-        first = abs(gradient[np.uintp(starts[0] + column)])
-        second = abs(gradient[np.uintp(starts[1] + column)])
+        first = abs(load_float(gradient, starts[0] + column))
+        second = abs(load_float(gradient, starts[1] + column))
         peaks[column] = max(peaks[column], to_bits(first), to_bits(second))
         first *= inverses[0]
         second *= inverses[1]
         largest[column] = max(largest[column], to_bits(first), to_bits(second))
         sums[column] += np.float64(first) + np.float64(second)
-        third += np.float64(abs(gradient[np.uintp(starts[2] + column)]))
-        fourth += np.float64(abs(gradient[np.uintp(starts[3] + column)]))
+        third += np.float64(abs(load_float(gradient, starts[2] + column)))
+        fourth += np.float64(abs(load_float(gradient, starts[3] + column)))
     return third, fourth
 
 

@@ -20,6 +20,7 @@ from decentral.compression.trees.memory import StepCount, TreeMemory
 from decentral.errors import ConfigError
 from decentral.patches.ddp_internals import count_gradient_hooks
 from decentral.primitives.hops import mark_if_nonfinite_
+from decentral.primitives.warm_up import choose_loop_dtype
 from decentral.runtime.shards import get_shard
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 from decentral.runtime.trees.accumulation import Accumulation
@@ -204,7 +205,7 @@ class TreeAverage:
         on_device = gradient.to(device)  # in this thread, whose stream has written the gradient
 
         def run_bucket(run: RunStages) -> None:
-            values = on_device.float() if device.type == "cpu" else on_device
+            values = on_device.to(choose_loop_dtype(gradient.dtype)) if device.type == "cpu" else on_device
             before: list[Stage[Tensor]] = []
             after: list[Stage[Tensor]] = []
             own = values
