@@ -103,6 +103,7 @@ MAY_IMPORT_DISTRIBUTED = (
     "decentral.runtime.ddp",
     "decentral.runtime.trees",
     "decentral.integrations.tree_hook",
+    "decentral.integrations.unused_hook",
     "decentral.runtime.shards",
     "decentral.runtime.coordination",  # for the store
     "decentral.runtime.health",

@@ -15,15 +15,18 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
+from decentral.compression.trees.bit_choice import AUTO, BitSetting
+from decentral.compression.trees.block_codes import TREE_CODES
 from decentral.errors import ConfigError
 from decentral.integrations.mistakes import entry_point
+from decentral.integrations.unused_hook import UnusedHookWatch
 from decentral.patches.ddp_internals import divides_by_active_ranks, find_owning_ddp, has_joined
 from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.trees.agreement import agree_on_packing, check_same_settings
-from decentral.runtime.trees.average import TreeAverage, TreeRank, refuse_graph_capture
+from decentral.runtime.trees.average import TreeAverage, refuse_graph_capture
 from decentral.runtime.trees.group_lanes import find_message_device, open_group_lanes
 from decentral.runtime.trees.hook_memory import HookMemory
+from decentral.runtime.trees.place import TreeRank
 from decentral.topology.trees.routes import Routes
 
 if TYPE_CHECKING:
@@ -38,7 +41,8 @@ _NUMBERS: "WeakKeyDictionary[Any, Iterator[int]]" = WeakKeyDictionary()
 class TreeState:
     """The settings and state of `tree_hook`, for one `DistributedDataParallel` model.
 
-    All ranks must pass the same settings. They connect to each other during the first backward pass.
+    All ranks must pass the same settings. They connect to each other during the first backward pass. After a
+    few steps, rank 0 logs what the hook gains, and `decentral.stats(state)` has the numbers.
 
     Gradients travel only along the edges of the graph. DDP's own collectives, which broadcast the initial model and the
     buffers, do not follow the graph, so the hosts must still be able to reach each other.
@@ -47,7 +51,8 @@ class TreeState:
         topology: a connected undirected graph, in any form that `decentral.wrap` accepts. The spanning trees are chosen
             to fit the bandwidths in the edge attribute `rate`, or those that `"auto"` measures.
         bits: bits per gradient element in a message: 1, 2, 4 or 8, or 16 for bfloat16, or 32 for float32. Below 4 bits,
-            the hook uses error feedback, which takes 4 bytes per parameter on each rank.
+            the hook uses error feedback, which takes 4 bytes per parameter on each rank. `"auto"` measures compute and
+            network in the first steps, and takes the bits that should reach a loss soonest.
         ranks_per_node: how many consecutive ranks form one node of the graph, or `"host"` for all ranks of a host.
             Default: the value given to `decentral.init`; otherwise `"host"` if a NetworkX graph has one node per host;
             otherwise 1.
@@ -69,24 +74,26 @@ class TreeState:
     def __init__(
         self,
         topology: Any = "complete",
-        bits: int = 4,
+        bits: BitSetting = 4,
         *,
         ranks_per_node: int | Literal["host"] | None = None,
         process_group: Any = None,
     ) -> None:
-        if type(bits) is not int or bits not in TREE_CODES:
-            raise ConfigError(f"found bits={bits!r}; required: one of {', '.join(map(str, TREE_CODES))}")
+        if bits != AUTO and (type(bits) is not int or bits not in TREE_CODES):
+            raise ConfigError(f"found bits={bits!r}; required: one of {', '.join(map(str, TREE_CODES))}, or auto")
         self._reset(topology, bits, ranks_per_node, process_group)
         if dist.is_initialized():
             self._nodes = self._read_nodes()
+        self._unused.warn_at_end_of(self)
 
-    def _reset(self, topology: Any, bits: int, ranks_per_node: int | Literal["host"] | None, group: Any) -> None:
+    def _reset(self, topology: Any, bits: BitSetting, ranks_per_node: int | Literal["host"] | None, group: Any) -> None:
         self.topology = topology
         self.bits = bits
         self.ranks_per_node = ranks_per_node
         self.process_group = group
         self._needs_group = False
         self._memory = HookMemory()
+        self._unused = UnusedHookWatch()
         self._nodes = None
         self._average: TreeAverage | None = None
         self._models: dict[Tensor, ref[DistributedDataParallel] | None] = {}  # by parameter; None if there is none
@@ -98,15 +105,15 @@ class TreeState:
         Returns:
             A dict with `"step"`, the number of all-reduces so far, and `"errors"`, which below 4 bits has the error
             feedback of each parameter. The errors differ between ranks, so each rank saves its own, as
-            `torch.distributed.checkpoint` does.
+            `torch.distributed.checkpoint` does. With `bits="auto"`, `"bits"` has the choice.
         """
-        return self._memory.save(has_error_feedback(self.bits))
+        return self._memory.save(self.bits)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Load what `state_dict` returned for the same model, on all ranks or on some, between any two steps.
 
         The ranks agree on the step in the next backward pass. A rank takes only its own errors, and only if its node
-        has as many ranks as before.
+        has as many ranks as before. A choice of `bits="auto"` is taken only before the first step.
 
         Raises:
             ConfigError: if the argument is not such a state.
@@ -115,6 +122,7 @@ class TreeState:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the connections and the process group out of a copy, as DDP leaves out its own."""
+        self._unused.dismiss()  # the copy may be used in its place
         return {
             "topology": self.topology,
             "bits": self.bits,
@@ -132,11 +140,21 @@ class TreeState:
             errors = state["_memory"].copy_errors()
             self.load_state_dict({"step": state["_memory"].step, "errors": [errors[key] for key in sorted(errors)]})
 
+    def _read_statistics(self) -> dict[str, int | float]:
+        """See `decentral.stats`."""
+        if self._average is None:
+            self._unused.warn()
+            return {"steps": 0, "bytes_sent": 0, "waited_s": 0.0}
+        meter = self._average.meter
+        bytes_sent, waited_s = meter.times.read_totals()
+        return {"steps": meter.steps, "bytes_sent": bytes_sent, "waited_s": waited_s} | meter.read_statistics()
+
     def _average_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         refuse_graph_capture()  # before anything that would fail in a capture with an error of its own
         gradient = bucket.buffer()
         parameters = bucket.parameters()
         if self._average is None:
+            self._unused.dismiss()
             self._average = self._connect(gradient.device)
         average = self._average
         model = self._find_model(parameters, average)

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 import decentral
+from decentral.runtime.trees import meter
 from tests.accelerator.stand_in import records
 
 TOLERANCES = {2: 0.8, 4: 0.2, 16: 0.01}
@@ -75,8 +76,9 @@ def forbid_waits() -> Iterator[None]:
 
 
 def hook_without_waits(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """Call `tree_hook`, which may wait in its first two steps. It runs in autograd's thread."""
-    if state._memory.current.step <= 2:
+    """Call `tree_hook`, which may wait in its first two steps and in its review. It runs in autograd's thread."""
+    steps = 0 if state._average is None else state._average.meter.steps
+    if steps <= meter.WARM_UP_STEPS or (steps == meter.WARM_UP_STEPS + meter.TIMED_STEPS and not bucket.index()):
         return decentral.tree_hook(state, bucket)
     with forbid_waits():
         return decentral.tree_hook(state, bucket)

@@ -55,7 +55,7 @@ def assert_clean_job(folder: Path, module: str, *words: str) -> None:
 
 @for_each(bits=[0, 3, 64, -4, 4.0, "4", True, None])
 def test_other_bits_are_refused(bits: object) -> None:
-    with pytest.raises(ConfigError, match=r"^found bits=.*; required: one of 1, 2, 4, 8, 16, 32$"):
+    with pytest.raises(ConfigError, match=r"^found bits=.*; required: one of 1, 2, 4, 8, 16, 32, or auto$"):
         decentral.TreeState(bits=bits)
 
 

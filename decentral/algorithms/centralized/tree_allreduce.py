@@ -20,13 +20,14 @@ References: Vargaftik et al. 2022 (arXiv:2108.08842) for Q; Zhao et al. 2024 (ar
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Annotated, Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.ddp import DDP
+from decentral.compression.trees.bit_choice import describe_setting, find_first_bits
 from decentral.compression.trees.block_codes import Bits, has_error_feedback
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
 from decentral.compression.trees.bucket_average import BucketAverage
@@ -58,8 +59,10 @@ class TreeAllReduce(PlainStep):
     sums_along_trees: ClassVar[bool] = True
     limits: ClassVar[Limits] = DDP.limits
 
-    bits: Bits = 4
-    """Bits per gradient element. Below 4 bits, error feedback is used. 16 sends bfloat16, and 32 sends float32."""
+    bits: Literal[Bits, "auto"] = 4
+    """Bits per gradient element. Below 4 bits, error feedback is used. 16 sends bfloat16, and 32 sends float32.
+    `auto` takes the bits that should reach a loss soonest: real ranks measure compute and network in their first steps,
+    and the simulator reads them from its clock."""
     every: Annotated[int, Field(ge=1)] = 1
     """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
     `no_sync`."""
@@ -68,6 +71,7 @@ class TreeAllReduce(PlainStep):
     size does not affect the result."""
     routes: Internal[Routes | None] = None
     max_grad_norm: Internal[float | None] = None
+    simulated_choice: Internal[tuple[float, float] | None] = None  # the bits of `auto`, and the communication ratio
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
@@ -79,6 +83,11 @@ class TreeAllReduce(PlainStep):
     def get_routes(self, nodes: int) -> Routes:
         """Return the routes to which the method is bound, or else those of the complete graph."""
         return self.routes or Routes.of_complete_graph(nodes)
+
+    @property
+    def simulated_bits(self) -> int:
+        """The bits that the simulator sends."""
+        return int(self.simulated_choice[0] if self.simulated_choice else find_first_bits(self.bits))
 
     def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
         return replace(self, max_grad_norm=data.max_grad_norm)
@@ -113,13 +122,16 @@ class TreeAllReduce(PlainStep):
         matrices = tuple(Matrix.of_shape(block.shape) for block in layout)
         key = (matrices, peer.node, routes, gradient.device)
         if key not in self._programs:
-            bucket = BucketRoutes(matrices, routes.packing, peer.node, self.bits)
+            bucket = BucketRoutes(matrices, routes.packing, peer.node, self.simulated_bits)
             self._programs[key] = BucketProgram(bucket, peer.nodes, gradient.device)
         program = self._programs[key]
         memory = state.memory
+        if self.simulated_choice and memory.chosen_bits != self.simulated_bits:
+            peer.announce("gain", describe_setting(*self.simulated_choice, is_chosen=True))
+        memory.use_bits(self.simulated_bits, is_chosen=bool(self.simulated_choice))
         values = gradient.float()
         errors = values[:0]
-        if has_error_feedback(self.bits):
+        if has_error_feedback(self.simulated_bits):
             errors = memory.join_errors(range(len(layout)), [matrix.size for matrix in matrices], gradient.device)
         count = memory.begin_step(gradient.device)
         weights = [

@@ -5,6 +5,7 @@ bucket_average runs them in one step, and deals with accumulated gradients and m
 stars          has them as collectives, for the complete graph
 header         how nodes agree on the step, on accumulation and on masks, along with the norms
 masks          finds the parameters whose scattered zeros must be kept
+bit_choice     predicts a step at any bits, and chooses them for `auto`
 memory         what a node keeps between steps
 matrix         the rows and columns of a gradient
 block_codes    the codecs of a block

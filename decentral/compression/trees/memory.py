@@ -8,6 +8,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.errors import ConfigError
 
 
@@ -48,12 +49,20 @@ class TreeMemory:
         nonfinite: as in `Operands`.
         lead: `(1,)` int32, by which the count that all nodes share is ahead of `step`. It is 0 unless they have loaded
             different states, and it is on the device, so that the host need not wait for it.
+        chosen_bits: what `bits="auto"` has chosen; None before that, and with fixed bits.
     """
 
     step: int = 0
     errors: dict[int, Tensor] = field(default_factory=dict)
     nonfinite: Tensor = field(default_factory=_create_flags)
     lead: Tensor = field(default_factory=_create_lead)
+    chosen_bits: float | None = None
+
+    def use_bits(self, bits: float, *, is_chosen: bool) -> None:
+        """Note the bits of the next step. A choice without error feedback drops the errors, which would grow stale."""
+        self.chosen_bits = bits if is_chosen else None
+        if is_chosen and not has_error_feedback(int(bits)):
+            self.errors.clear()
 
     def begin_step(self, device: torch.device) -> StepCount:
         """Count an average of the whole gradient, which is computed on a device."""

@@ -80,7 +80,8 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         if prepared.algorithm.sums_along_trees:
             method: Any = prepared.algorithm
             packing = method.get_routes(prepared.nodes).packing
-            return float(count_bytes_sent(prepared.task.layout, packing, node, method.bits) / method.every + agreement)
+            nbytes = count_bytes_sent(prepared.task.layout, packing, node, method.simulated_bits)
+            return float(nbytes / method.every + agreement)
         task = prepared.task
         communication = DDPCommunication(prepared.method.algorithm, task.layout, task.dtype, prepared.nodes)
         rounds = DRY_ROUNDS * communication.every

@@ -37,6 +37,7 @@ from decentral.experiment.preparation.simulator_setup import build_virtual_time
 from decentral.experiment.preparation.sites import check_samples_stay
 from decentral.experiment.preparation.stragglers import build_straggler
 from decentral.experiment.preparation.stream_plans import choose_trees, find_plan, find_routes
+from decentral.experiment.preparation.tree_bits import choose_simulated_bits
 from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.tasks.objective import flat_parameters
@@ -308,7 +309,9 @@ def _bind_to_task(
         raise ConfigError(str(error), error.at or method.algorithm.path) from error
     if isinstance(algorithm, TreeAllReduce):
         routes = algorithm.get_routes(experiment.nodes)
-        algorithm = algorithm.for_routes(choose_trees(experiment, routes, task.parameter_count * algorithm.bits / 8))
+        nbytes = task.parameter_count * algorithm.simulated_bits / 8
+        algorithm = algorithm.for_routes(choose_trees(experiment, routes, nbytes))
+        algorithm = choose_simulated_bits(algorithm, experiment, task.layout)
     return set_up_privacy(algorithm, method, experiment, task)
 
 

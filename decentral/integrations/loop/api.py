@@ -5,9 +5,10 @@ whole, such as `init` and `rank`, are in `job.py`.
 """
 
 import logging
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -32,6 +33,7 @@ from decentral.runtime.events import log_event
 from decentral.topology.node_labels import GraphOrTurns
 
 if TYPE_CHECKING:
+    from decentral.integrations.tree_hook import TreeState
     from decentral.nn.weight_matching import WeightMatching
 
 
@@ -297,7 +299,7 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     get_session().find_wrapped(optimizer).load_state_dict(saved)
 
 
-def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
+def stats(optimizer: "Optimizer | nn.Module | TreeState") -> dict[str, int | float]:
     """Return a dict of this node's training and communication statistics.
 
     The call is local and does not block, so any rank may make it at any time. All methods report these keys:
@@ -326,9 +328,14 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
       message), `window` (messages in flight), `pass_s` (seconds per sync) and `round_trip_s`.
     - `streaming` with `schedule: auto` or `pass_steps` adds its current sync schedule: `pass_steps`, `delay`, `bits`
       and `warmup`.
+    - `tree-allreduce` adds its current `bits`. From its sixth step on, it also has `ratio`, the measured communication
+      ratio, and `speedup`, the estimated speed-up over plain DDP to the same loss.
+
+    A `TreeState` has the three keys of `tree-allreduce`, and this rank's `steps`, `bytes_sent` and `waited_s`. It needs
+    no `decentral.init`. If DDP has not called the hook yet, the result has only zeros, and a warning is logged.
 
     Args:
-        optimizer: the optimizer or the model that `wrap` returned.
+        optimizer: the optimizer or the model that `wrap` returned, or the `TreeState` of `tree_hook`.
 
     Raises:
         ConfigError: if the argument is not wrapped.
@@ -337,4 +344,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
         >>> decentral.stats(optimizer)["steps"]
         0
     """
+    hook = sys.modules.get("decentral.integrations.tree_hook")  # which a script with `wrap` need not load
+    if hook is not None and isinstance(optimizer, hook.TreeState):
+        return cast("TreeState", optimizer)._read_statistics()
     return get_session().find_wrapped(optimizer).read_statistics()

@@ -129,7 +129,8 @@ class WrappedModel:
             of_steps["waited_s"] += replica.merged_s
             return of_steps | of_average
         neighbors = self.world.size - 1 if replica.has_one_model else 0
-        return build_statistics(replica.round, self.driver.bytes_sent[rank], replica.waited_s, neighbors) | of_average
+        of_steps = build_statistics(replica.round, self.driver.bytes_sent[rank], replica.waited_s, neighbors)
+        return of_steps | of_average | replica.read_statistics()
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""

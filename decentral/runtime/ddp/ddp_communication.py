@@ -162,6 +162,10 @@ class DDPCommunication:
         sent = min(steps, WARM_UP) * self._warm_up_bytes + max(steps - WARM_UP, 0) * self._step_bytes
         return round(2 * (self._nodes - 1) / self._nodes * sent)
 
+    def read_statistics(self) -> dict[str, int | float]:
+        """Return the entries that this communication adds to `decentral.stats`."""
+        return {}
+
     def _count_low_rank(self, shape: tuple[int, ...]) -> int:
         """Return how many numbers PowerSGD sends of a gradient; it sends the whole gradient if factors save little."""
         rows = shape[0] if shape else 1

@@ -1,7 +1,6 @@
 """How DDP averages gradients under the method `tree-allreduce`: by the hook of `runtime/trees/`."""
 
 from collections.abc import Sequence
-from functools import cached_property
 from typing import Any
 from weakref import finalize, proxy
 
@@ -10,6 +9,7 @@ from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduceState, count_bytes_sent
+from decentral.compression.trees.bit_choice import AUTO, BitSetting
 from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.bucket import count_union_bytes
 from decentral.compression.trees.memory import TreeMemory
@@ -47,11 +47,12 @@ class TreeCommunication(DDPCommunication):
             {"name": "ddp", "every": method.every, "bucket_mb": method.bucket_mb}
         )
         super().__init__(options, layout, dtype, world.job.size)
-        self.has_error_feedback = has_error_feedback(method.bits)
+        self.has_error_feedback = method.bits == AUTO or has_error_feedback(method.bits)
         # DDP's reducer holds this object where the garbage collector cannot see it. So it keeps nothing that leads to
         # the model, as the method and the node do.
         self._routes = method.get_routes(world.size)
-        self._bits: int = method.bits
+        self._bits: BitSetting = method.bits
+        self._average_bytes: dict[float, int] = {}  # by bits
         self._bucket_bytes: float = method.bucket_mb * 2**20
         self._layout = layout
         self._world = world
@@ -81,8 +82,11 @@ class TreeCommunication(DDPCommunication):
         self.memory.errors.clear()
 
     def count_bytes(self, rounds: int) -> int:
-        """Return the bytes that this node sends to other nodes in so many rounds."""
-        return rounds // self.every * (self._average_bytes + self._count_mask_bytes())
+        """Return the bytes that this node sends to other nodes in so many rounds of the present bits."""
+        return rounds // self.every * (self._count_average_bytes() + self._count_mask_bytes())
+
+    def read_statistics(self) -> dict[str, int | float]:
+        return self.trees.meter.read_statistics()
 
     def _count_mask_bytes(self) -> int:
         """Return what one average sends for the masks that have been found so far."""
@@ -90,11 +94,13 @@ class TreeCommunication(DDPCommunication):
         nbytes = sum(self.trees.masks.sizes.values()) * place.ranks_per_node
         return nbytes and count_union_bytes(place.packing, place.node, nbytes)
 
-    @cached_property
-    def _average_bytes(self) -> int:
-        place = self.trees.place
-        of_rank = count_bytes_sent(self._layout, place.packing, place.node, self._bits)
-        return of_rank * place.ranks_per_node if self._is_sharded else of_rank
+    def _count_average_bytes(self) -> int:
+        bits = self.trees.meter.bits
+        if bits not in self._average_bytes:
+            place = self.trees.place
+            of_rank = count_bytes_sent(self._layout, place.packing, place.node, int(bits))
+            self._average_bytes[bits] = of_rank * place.ranks_per_node if self._is_sharded else of_rank
+        return self._average_bytes[bits]
 
     def close(self) -> None:
         if hasattr(self, "trees"):  # `connect` may have failed

@@ -1,16 +1,15 @@
 """One rank's part in the averages of buckets of gradients along spanning trees."""
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 
+from decentral.compression.trees.bit_choice import BitSetting
 from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes, prepare_averages
 from decentral.compression.trees.bucket_average import Accumulated, BucketAverage
@@ -26,73 +25,12 @@ from decentral.runtime.transport.gpu.devices import is_capturing_graph
 from decentral.runtime.trees.accumulation import Accumulation
 from decentral.runtime.trees.hosts import cut_rows, cut_shard, surround_with_node
 from decentral.runtime.trees.lanes import Lanes, RunStages
+from decentral.runtime.trees.meter import GainMeter
+from decentral.runtime.trees.place import TreeRank
 from decentral.runtime.trees.runs import DEFAULT_BUCKET_BYTES, cut_into_runs, join_futures
 from decentral.runtime.trees.sparse import average_sparse_
+from decentral.runtime.trees.step_times import Bucket
 from decentral.topology.trees.hops import Stage
-from decentral.topology.trees.packing import Packing
-
-
-@dataclass(frozen=True)
-class TreeRank:
-    """A rank's place among the trees. The ranks of a node are numbered one after the other.
-
-    Attributes:
-        is_sharded: whether FSDP has averaged the gradients of the node's ranks, and left each rank a shard.
-    """
-
-    packing: Packing
-    rank: int
-    ranks_per_node: int = 1
-    is_sharded: bool = False
-
-    @property
-    def node(self) -> int:
-        return self.rank // self.ranks_per_node
-
-    @property
-    def nodes(self) -> int:
-        return int(self.packing.parents.shape[1])
-
-    @property
-    def node_ranks(self) -> range:
-        """The ranks that add up their gradients before the trees do; this rank alone if FSDP has done that."""
-        if self.is_sharded:
-            return range(self.rank, self.rank + 1)
-        return range(self.node * self.ranks_per_node, (self.node + 1) * self.ranks_per_node)
-
-    def find_counterpart(self, node: int) -> int:
-        """Return the rank of a node that has this rank's index, and so its shard."""
-        return node * self.ranks_per_node + self.rank % self.ranks_per_node
-
-    def address(self, stage: Stage[Tensor]) -> Stage[Tensor]:
-        """Return a stage with this rank's counterparts in place of nodes."""
-        if (exchange := stage.all_to_all) is not None:
-            sent, received = self._spread(exchange.sent_sizes), self._spread(exchange.received_sizes)
-            return stage._replace(all_to_all=exchange._replace(sent_sizes=sent, received_sizes=received))
-        return stage._replace(
-            sends=[(self.find_counterpart(node), message) for node, message in stage.sends],
-            receives=[(self.find_counterpart(node), message) for node, message in stage.receives],
-        )
-
-    def _spread(self, by_node: list[int]) -> list[int]:
-        by_rank = [0] * (self.nodes * self.ranks_per_node)
-        by_rank[self.find_counterpart(0) :: self.ranks_per_node] = by_node
-        return by_rank
-
-    def list_neighbors(self) -> list[int]:
-        """Return the ranks with which this one exchanges gradients, in ascending order."""
-        counterparts = map(self.find_counterpart, self.packing.list_neighbors(self.node))
-        return sorted({*counterparts, *self.node_ranks} - {self.rank})
-
-    def find_relatives(self) -> tuple[int | None, list[int]]:
-        """Return parent and children in one tree of all ranks: the heaviest, with a node's ranks below its first."""
-        first, *others = self.node_ranks
-        if self.rank != first:
-            return first, []
-        parents = self.packing.parents[self.packing.weights.argmax()]
-        parent = int(parents[self.node])
-        children = map(self.find_counterpart, np.flatnonzero(parents == self.node).tolist())
-        return None if parent < 0 else self.find_counterpart(parent), [*others, *children]
 
 
 def refuse_graph_capture() -> None:
@@ -115,12 +53,13 @@ class TreeAverage:
         accumulation: keeps the means to which a script adds further gradients.
         masks: the parameters whose zeros are kept.
         bucket_bytes: from which on a bucket is full, the same on all ranks. One that goes on is cut into runs.
+        meter: times the steps, and has their bits.
     """
 
-    def __init__(self, place: TreeRank, bits: int, lanes: Lanes, parameters: Iterable[Tensor] = ()) -> None:
+    def __init__(self, place: TreeRank, bits: BitSetting, lanes: Lanes, parameters: Iterable[Tensor] = ()) -> None:
         self.lanes = lanes
         self.place = place
-        self._bits = bits if place.nodes > 1 else 32  # nothing leaves the node
+        self.meter = GainMeter(place, bits, lanes)
         self._terms = place.nodes * len(place.node_ranks)
         self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
         self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
@@ -133,6 +72,10 @@ class TreeAverage:
             dtypes = {parameter.dtype for parameter in self._numbers}
             for dtype in {torch.float32} if len(place.node_ranks) > 1 else dtypes:  # a node's ranks sum in float32
                 prepare_averages(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
+
+    @property
+    def _bits(self) -> int:
+        return int(self.meter.bits)
 
     def number_parameters(self, parameters: Iterable[Tensor]) -> list[int]:
         """Return the numbers by which the errors of some parameters are kept; new parameters get the next ones."""
@@ -171,13 +114,15 @@ class TreeAverage:
         """
         refuse_graph_capture()
         if self._count is None or self.begins_step(index):
+            if self.meter.begin_step(memory):
+                self._programs.clear()
             self._count = memory.begin_step(self.lanes.device)
         self._last_index = index
         if self._terms == 1:
             return self.lanes.submit(lambda _: None, gradient)
         if gradient.is_sparse:
             check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
-            return self.lanes.submit(partial(self._run_sparse, gradient, check_mean), gradient)
+            return self.meter.times.submit(partial(self._run_sparse, gradient, check_mean), gradient, Bucket((), 0))
         sizes = [matrix.size for matrix in matrices]
         runs = cut_into_runs(sizes, self.bucket_bytes / gradient.itemsize)
         if len(runs) == 1:
@@ -219,7 +164,8 @@ class TreeAverage:
             if values is not gradient:
                 gradient.copy_(values)
 
-        return self.lanes.submit(run_bucket, gradient)
+        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
+        return self.meter.times.submit(run_bucket, gradient, Bucket(shard, gradient.itemsize))
 
     def _prepare_shard(
         self, parameters: Sequence[Tensor], matrices: tuple[Matrix, ...], memory: TreeMemory, count: StepCount

@@ -6,23 +6,26 @@ Those are of the job's transport: shared memory within a host, and MPI, gloo or 
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.compression.trees.bit_choice import BitSetting, find_first_bits
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.rendezvous.link_probes import probe_links
 from decentral.runtime.launch.world import World
-from decentral.runtime.trees.average import TreeAverage, TreeRank
+from decentral.runtime.trees.average import TreeAverage
 from decentral.runtime.trees.group_lanes import BatchLanes, read_backend
 from decentral.runtime.trees.lanes import LANES, Lanes, ThreadLanes
+from decentral.runtime.trees.place import TreeRank
 from decentral.topology.trees.packing import Packing
 from decentral.topology.trees.routes import Routes
 
 
 def connect_trees(
-    world: World, epoch: int, routes: Routes, bits: int, parameters: Sequence[Tensor], is_sharded: bool
+    world: World, epoch: int, routes: Routes, bits: BitSetting, parameters: Sequence[Tensor], is_sharded: bool
 ) -> TreeAverage:
     """Agree on the trees, and return this rank's average. All ranks of the job call this together.
 
@@ -38,7 +41,7 @@ def connect_trees(
     """
     job = world.job
     device = parameters[0].device
-    nbytes = sum(parameter.numel() for parameter in parameters) * bits / 8
+    nbytes = sum(parameter.numel() for parameter in parameters) * find_first_bits(bits) / 8
     packing = _agree_on_packing(world, f"trees/{epoch}", routes, nbytes)
     place = TreeRank(packing, job.rank, world.ranks.size, is_sharded)
     has_nccl = job.with_device(device).prepare_groups(epoch).choose_ddp_backend() == "nccl"
@@ -47,7 +50,10 @@ def connect_trees(
         lanes: Lanes = BatchLanes(dist.group.WORLD, device)
     else:
         lanes = _connect_lanes(job, epoch, place.list_neighbors())
-    return TreeAverage(place, bits, lanes, parameters)
+    average = TreeAverage(place, bits, lanes, parameters)
+    if is_sharded:
+        average.meter.max_in_node = partial(world.ranks.max, "a step")
+    return average
 
 
 def _agree_on_packing(world: World, key: str, routes: Routes, nbytes: float) -> Packing:

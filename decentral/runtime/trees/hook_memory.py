@@ -4,18 +4,20 @@
 
 `torch.distributed.checkpoint` takes equal keys for replicas, so the errors stand under their rank. And it loads into
 the structure of a fresh state, so they are within a tuple, which it stores as one value. Without error feedback,
-`errors` is an empty list.
+`errors` is an empty list. With `bits="auto"`, a further key `bits` has the choice, or None.
 
 Release 0.5 saved a list of errors, in the order in which DDP's first buckets had their parameters.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.compression.trees.bit_choice import AUTO, BitSetting
+from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.memory import TreeMemory
 from decentral.errors import ConfigError
 from decentral.patches.checkpoint_callers import list_keys_being_loaded
@@ -41,7 +43,7 @@ class HookMemory:
         self._unassigned: dict[int, Tensor] = {}  # by place in the order of buckets
         self._places: dict[int, int] = {}  # in the order of buckets, by the number of a parameter
 
-    def save(self, has_errors: bool) -> dict[str, Any]:
+    def save(self, bits: BitSetting) -> dict[str, Any]:
         """Return a copy of the memory, in main memory."""
         self._pick_own_errors()
         own = (self._ranks_per_node, self.current.copy_errors())
@@ -49,13 +51,16 @@ class HookMemory:
             own = (_IN_ORDER_OF_BUCKETS, _copy_errors(self._unassigned))
         errors: Any = dict(self._loaded) or {f"rank_{self._rank or 0}": own}
         key = f"errors.{next(iter(errors))}"
-        if not has_errors:
+        if bits != AUTO and not has_error_feedback(int(bits)):
             errors = []
             key = "errors"
         keys = list_keys_being_loaded()
-        if keys is not None and not any(f".{stored}".endswith(f".{key}") for stored in keys):
+        if _lacks(keys, key):
             errors = {}  # as for a rank that the saved job did not have: the load would fail for the missing key
-        return {"step": self.current.step + int(self.current.lead), "errors": errors}
+        saved = {"step": self.current.step + int(self.current.lead), "errors": errors}
+        if bits == AUTO and not _lacks(keys, "bits"):
+            saved["bits"] = self.current.chosen_bits
+        return saved
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Replace the memory by what `save` has returned on any rank.
@@ -67,7 +72,7 @@ class HookMemory:
             raise ConfigError(
                 "found something other than the state of a TreeState; required: the result of TreeState.state_dict()"
             )
-        self.current = TreeMemory(int(saved["step"]))
+        self.current = TreeMemory(int(saved["step"]), chosen_bits=saved.get("bits"))
         self._loaded = {}
         self._unassigned = {}
         errors = saved["errors"]
@@ -101,12 +106,19 @@ class HookMemory:
             self.current.errors = errors
 
 
+def _lacks(keys: Collection[str] | None, key: str) -> bool:
+    """Return whether a checkpoint with some flat keys is being loaded, and has no entry for a key of this state."""
+    return keys is not None and not any(f".{stored}".endswith(f".{key}") for stored in keys)
+
+
 def _copy_errors(errors: Mapping[int, Tensor]) -> dict[int, Tensor]:
     return {number: error.to("cpu", torch.float32, copy=True) for number, error in errors.items()}
 
 
 def _is_saved_memory(content: object) -> bool:
-    if not isinstance(content, Mapping) or content.keys() != {"step", "errors"}:
+    if not isinstance(content, Mapping) or content.keys() - {"bits"} != {"step", "errors"}:
+        return False
+    if not isinstance(content.get("bits"), int | float | None):
         return False
     errors = content["errors"]
     if isinstance(errors, Mapping):

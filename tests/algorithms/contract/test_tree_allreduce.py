@@ -1,5 +1,6 @@
 """`tree-allreduce` in experiments: against all-reduce SGD, against real ranks, and in virtual time."""
 
+import re
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from scipy.optimize import linprog
 from torch import nn
 
 import decentral
+from decentral.compression.trees.bit_choice import CANDIDATES
 from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
 from decentral.experiment.api.settings import load
@@ -53,7 +55,7 @@ def read_weights(run: RunResult, node: int = 0) -> torch.Tensor:
     return nn.utils.parameters_to_vector(run.model(node).parameters()).detach()
 
 
-def trees(bits: int, **options: Any) -> dict[str, Any]:
+def trees(bits: float | str, **options: Any) -> dict[str, Any]:
     return {"name": "tree-allreduce", "bits": bits, **options}
 
 
@@ -139,6 +141,26 @@ def test_explain_predicts_the_bytes(tmp_path: Path) -> None:
         np.mean(simulate(tmp_path / "run", **settings).evaluations[-1].bytes_sent)
     )
     assert predicted[0] == predicted[3] == 2 * predicted[1]  # the inner nodes of the path send both ways
+
+
+@pytest.mark.long_except("0.05-complete", "10-ring")
+@pytest.mark.parametrize("topology", ["complete", "ring"])
+@pytest.mark.parametrize("ratio", [0.05, 0.4, 1, 3.5, 10, 30, 60])
+def test_in_virtual_time_auto_is_about_as_fast_as_the_best_fixed_bits(
+    ratio: float, topology: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    parameters = 65 * 128 + 129 * 128 + 129 * 10
+    clock = {"gradient_s": 1, "latency_s": 0.001, "rate_bit_s": None, "node_rate_bit_s": 32 * parameters / ratio}
+    settings = {"rounds": 1, "model": {"name": "mlp", "hidden": [128, 128]}, "topology": topology, "clock": clock}
+    auto = simulate(tmp_path / "auto", algorithm=trees("auto"), **settings)
+    (line,) = [line for line in capsys.readouterr().err.splitlines() if "chosen by `auto`" in line]
+    chosen, measured = map(float, re.findall(r"[\d.]+", line))
+    assert measured == pytest.approx(ratio, rel=0.1)
+    assert (chosen == 16) == (ratio < 1)
+    runs = {bits: simulate(tmp_path / f"{bits}", algorithm=trees(bits), **settings) for bits in CANDIDATES}
+    assert torch.equal(read_weights(auto), read_weights(runs[chosen]))
+    speeds = {bits: CANDIDATES[bits].efficiency / run.evaluations[-1].seconds for bits, run in runs.items()}
+    assert speeds[chosen] > 0.97 * max(speeds.values())
 
 
 def compute_best_rate(graph: nx.Graph) -> float:

@@ -120,6 +120,8 @@ def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
 
 def _is_same(saved: str, value: object) -> bool:
     """Return whether a saved text stands for `value`, as a Python literal or as its description."""
+    if isinstance(value, str) and saved == value:  # `PlainMethod` writes a word without quotes
+        return True
     with PARSER_LOCK, suppress(ValueError, SyntaxError, RuntimeError):  # the text is no literal, or the value an array
         if literal_eval(saved) == value:
             return True

@@ -77,6 +77,9 @@ class DDPReplica(Replica):
             self.node.restore_gradients()
         return True
 
+    def read_statistics(self) -> dict[str, int | float]:
+        return {} if self.communication is None else self.communication.read_statistics()
+
     def mark_sent(self) -> None:
         """Say that DDP has begun to communicate for the round under way."""
         self._has_sent = True

@@ -6,10 +6,11 @@ The argument is a transport, or `nodes` for two nodes of two ranks.
 import gc
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
+from unittest.mock import patch
 
 import networkx as nx
 import torch
@@ -18,7 +19,9 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import decentral
+from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks
 from decentral.integrations.loop.job import get_session
+from decentral.runtime.trees.tree_probe import TreeProbe
 
 
 def build() -> nn.Sequential:
@@ -153,6 +156,27 @@ def drop_models_without_unwrapping() -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "decentral-trees"]
 
 
+def agree_on_a_choice(build_model: Callable[[], nn.Module]) -> None:
+    """Only the last rank finds the links slow. Its shard has no trees in common with the others of its node."""
+    fewest = min(CANDIDATES)
+    links = TreeLinks(0.0, float(dist.get_rank() == 3), 3)
+    model, optimizer = wrap(build_model(), "complete", bits="auto")
+    with patch.object(TreeProbe, "measure", return_value=links):
+        train(model, optimizer, range(7))
+    flatten(model)
+    found = decentral.stats(optimizer)
+    assert found["bits"] == fewest
+    assert min(found["ratio"], found["speedup"]) > 1
+    saved = deepcopy(decentral.state_dict(optimizer))
+    decentral.unwrap(model)
+
+    model, optimizer = wrap(build_model(), "complete", bits="auto")
+    decentral.load_state_dict(optimizer, saved)
+    train(model, optimizer, range(1))
+    assert decentral.stats(optimizer)["bits"] == fewest
+    decentral.unwrap(model)
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "nodes":
         from torch.distributed.fsdp import fully_shard
@@ -160,6 +184,7 @@ if __name__ == "__main__":
         decentral.init(ranks_per_node=2)
         compare_with_the_bare_hook(nx.path_graph(2), sys.argv[2])
         compare_shards_with_ddp()
+        agree_on_a_choice(lambda: fully_shard(build(), mesh=decentral.node_mesh()))
         accumulate_without_no_sync(fully_shard(build(), mesh=decentral.node_mesh()))
         finish_after_unequal_steps(fully_shard(build(), mesh=decentral.node_mesh()))
     else:
@@ -167,6 +192,7 @@ if __name__ == "__main__":
         compare_with_the_bare_hook(nx.Graph([(2, 0), (0, 3), (3, 1), (2, 3)]), sys.argv[2])
         accumulate_without_no_sync(build())
         finish_after_unequal_steps(build())
+        agree_on_a_choice(build)
         drop_models_without_unwrapping()
     keep_pruned_weights_and_one_model(build())
     print("all equal")  # noqa: T201
