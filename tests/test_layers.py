@@ -104,6 +104,7 @@ MAY_IMPORT_DISTRIBUTED = (
     "decentral.runtime.trees",
     "decentral.integrations.tree_hook",
     "decentral.integrations.unused_hook",
+    "decentral.integrations.loop.measurement.ddp_script",
     "decentral.runtime.shards",
     "decentral.runtime.coordination",  # for the store
     "decentral.runtime.health",
@@ -111,7 +112,11 @@ MAY_IMPORT_DISTRIBUTED = (
     "decentral.integrations.trainers.sharding",
     "decentral.experiment.benchmarks.baselines",
 )
-MAY_EXECUTE_USER_FILES = ("decentral.topology.gallery",)
+MAY_EXECUTE_USER_FILES = {
+    "decentral.integrations.loop.measurement.site.sitecustomize": 3,  # the file that it hides; twice torch's loader
+    "decentral.topology.gallery": 1,
+}
+"""How often each names `exec_module`."""
 STORE_ATTRIBUTES = {"store", "shared_store", "supervisors_store", "open_store", "run_store"}
 LEAVES = {ast.Name, ast.Constant, ast.Load, ast.Store, str, int, bool, type(None)}
 """Parts of syntax trees that the tests look at only from above."""
@@ -423,7 +428,7 @@ def test_no_foreign_byte_becomes_code() -> None:
     """
     found = [(name, line, what) for name, module in MODULES.items() for line, what in module.findings.offenses]
     executed = [(name, what) for name, _, what in found if name in MAY_EXECUTE_USER_FILES]
-    assert executed == [(name, "exec_module") for name in MAY_EXECUTE_USER_FILES]
+    assert executed == [(name, "exec_module") for name, count in MAY_EXECUTE_USER_FILES.items() for _ in range(count)]
     found = [(name, line, what) for name, line, what in found if (name, what) != RESTRICTED_UNPICKLER]
     assert not [f"{name}:{line}: {what}" for name, line, what in found if name not in MAY_EXECUTE_USER_FILES]
 

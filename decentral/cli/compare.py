@@ -1,5 +1,6 @@
 """`decentral compare -- COMMAND`: compare methods in a program of the user's own."""
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -81,9 +82,10 @@ def compare(
     out: Out = None,
     json: AsJson = False,
 ) -> None:
-    """Run a script that calls `decentral.wrap` with several methods in turn, and compare their speed.
+    """Run your own script, unchanged, and find out what decentral gains.
 
-    By default it compares the script's own method, PyTorch's DDP and gossip.
+    A script with plain DDP runs for ten steps, and gets its communication ratio and the line to add. A script with
+    `tree_hook` is compared with plain DDP, and one that calls `decentral.wrap` with DDP and gossip.
     """
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
     from decentral.experiment.script_comparison.comparing import Plan, ScriptComparer
@@ -119,7 +121,12 @@ def compare(
             raise
         report_script_comparison(comparer.write(), folder, json)
         raise typer.Exit(INTERRUPTED) from None
-    report_script_comparison(comparer.write(), folder, json)
+    if comparer.advice is None:
+        report_script_comparison(comparer.write(), folder, json)
+    elif json:
+        print_json(asdict(comparer.advice) | {"line": comparer.advice.line})
+    else:
+        typer.echo(comparer.advice.describe())
 
 
 def report_script_comparison(record: "ScriptComparison", folder: Path, json: bool) -> None:

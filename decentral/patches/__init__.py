@@ -11,6 +11,7 @@ Patches hold no logic of training: they import only `decentral.errors`, and take
     checkpoint_callers     why torch asks an optimizer for its state   frames of torch.distributed.checkpoint
     checkpoint_planners    distributed checkpoints with every node     replacing methods of torch's planners
     collective_count       the collectives that a script has begun     a private method of a group; frames
+    ddp_calls              the DDP of a script under `compare`         replacing methods of DDP
     ddp_internals          a hook's DDP; `Join`; buckets; hooks        private attributes of DDP and tensors
     distributed_calls      a script's collectives under a guard        replacing methods and functions of torch
     error_texts            the cause of a RuntimeError                 searching the error's text

@@ -30,7 +30,8 @@ from decentral.compression.trees.memory import TreeMemory
 from decentral.experiment.benchmarks.compression import square_layout
 from decentral.primitives import dispatch
 from decentral.primitives.norms import measure_norms_
-from decentral.runtime.trees.average import TreeAverage, TreeRank
+from decentral.runtime.trees.average import TreeAverage
+from decentral.runtime.trees.place import TreeRank
 from decentral.topology.trees.routes import Routes
 from tests.algorithms.contract.small_experiments import DIGITS, prepared, simulated
 from tests.compression.block_vectors import WIDTHS

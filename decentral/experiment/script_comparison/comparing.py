@@ -16,6 +16,7 @@ from decentral.config.networks import GraphName
 from decentral.errors import ConfigError
 from decentral.experiment.report.tables import describe_settings
 from decentral.experiment.results.run_folder import collect_versions, method_folder_name, write_json
+from decentral.experiment.script_comparison.advice import Advice
 from decentral.experiment.script_comparison.document import (
     DOCUMENT_FILE,
     ScriptComparison,
@@ -27,7 +28,14 @@ from decentral.experiment.script_comparison.results import add_ratios, to_candid
 from decentral.experiment.script_comparison.running import LOG_FILE, run_command
 from decentral.experiment.script_comparison.target import Target
 from decentral.experiment.script_comparison.tuning import VariantTuner
-from decentral.experiment.script_comparison.variants import DDP, SCRIPT, TREES_FOR_DDP, Variant, choose_variants
+from decentral.experiment.script_comparison.variants import (
+    DDP,
+    SCRIPT,
+    TREES_FOR_DDP,
+    Variant,
+    choose_ddp_variants,
+    choose_variants,
+)
 from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.measurement.step_log import Measurement
 
@@ -97,6 +105,9 @@ class ScriptComparer:
     Args:
         folder: folder of the comparison, in which each run gets a subfolder.
         log: called with a line about each run.
+
+    Attributes:
+        advice: takes the place of a comparison for a script with plain DDP, unless the plan has variants or a target.
     """
 
     def __init__(self, plan: Plan, folder: Path, log: Callable[[str], None]) -> None:
@@ -105,6 +116,8 @@ class ScriptComparer:
         self._log = log
         self._variants = _build_records(plan.variants or [Variant(SCRIPT, {})])
         self._job = _JobSize(ranks=1, hosts=1, cores=1)  # until a run has told
+        self._has_own_ddp = False
+        self.advice: Advice | None = None
 
     def run(self) -> None:
         """Tune the variants if the plan says so, then run their repetitions, rotating the order each time.
@@ -122,7 +135,12 @@ class ScriptComparer:
             else:
                 self._repeat(script, 0)
                 already_run = script
-            self._variants += _build_records(choose_variants(script.method, self._plan.graph))
+            if self.advice is not None:
+                return
+            if not self._has_own_ddp:
+                self._variants += _build_records(choose_variants(script.method, self._plan.graph))
+            elif script.error is None:
+                self._variants += _build_records(choose_ddp_variants(script.method))
         for variant in self._variants:
             if self._plan.is_tuned and not variant.trials:
                 self._tune(variant)
@@ -177,13 +195,19 @@ class ScriptComparer:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         pattern = target.pattern.pattern if target and target.pattern else None
-        measurement = Measurement(str(folder), plan.steps, max_seconds or plan.seconds, target is not None, pattern)
+        may_advise = target is None and not plan.variants and not variables
+        seconds = max_seconds or plan.seconds
+        measurement = Measurement(str(folder), plan.steps, seconds, target is not None, pattern, may_advise)
         variables = {**variables, **plan.variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
         variant.method = logs.method or variant.method
         variant.momentum = variant.momentum if logs.momentum is None else logs.momentum
         variant.transport = logs.transport or variant.transport
+        self._has_own_ddp |= logs.has_own_ddp
+        if outcome.error is None and (advice := Advice.read(logs)) is not None:
+            self.advice = advice
+            return "it was stopped once its ratio was measured"
         values = [] if target is None else logs.list_values(target, outcome.printed)
         error = outcome.error or _explain_missing_steps(logs)
         if error is None and target is not None and not values:
@@ -261,7 +285,9 @@ def _build_records(variants: Sequence[Variant]) -> list[ScriptVariant]:
 def _explain_missing_steps(logs: RunLogs) -> str | None:
     """Return why a run that exited without an error lacks the timings of its steps; None if it has them."""
     if not logs.find("method"):
-        return "it exited without calling decentral.wrap, which applies each method to the training loop"
+        return "it exited without calling decentral.wrap, and without training a DistributedDataParallel"
+    if logs.has_own_ddp and not logs.find("end"):
+        return "it ended before its ratio was measured; let it run for ten steps"
     if missing := sorted(logs.events.keys() - logs.find("end").keys()):
         return f"rank {missing[0]} took no step with the first model that decentral.wrap returned"
     if any("step_s" not in end for end in logs.find("end").values()):

@@ -26,8 +26,9 @@ class ScriptRun(Document):
     """Seconds of training: from the end of the first step to the last, without evaluations of the averaged model."""
     step_s: float
     """Mean seconds of a step of the slowest rank, without the first steps."""
-    waited_s: float
-    """Seconds of a step in which a rank waits for others or for its messages, the mean over ranks."""
+    waited_s: float | None
+    """Seconds of a step in which a rank waits for others or for its messages, the mean over ranks.
+    Null for a script's own DDP without the hook."""
     step_bytes: float
     """Bytes that the busiest rank sends in a step."""
     arrived_s: float | None = None

@@ -10,9 +10,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from statistics import mean
+from statistics import fmean
 from typing import Any
 
+from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.script_comparison.target import Target
 
 Event = dict[str, Any]
@@ -40,6 +41,11 @@ class RunLogs:
     def method(self) -> str:
         """Description of the method; empty if no model was wrapped."""
         return next((event["method"] for event in self.find("method").values()), "")
+
+    @property
+    def has_own_ddp(self) -> bool:
+        """Whether the script builds a DistributedDataParallel, in place of calling `wrap`."""
+        return any(event.get("has_own_ddp") for event in self.find("method").values())
 
     @property
     def momentum(self) -> float | None:
@@ -97,13 +103,13 @@ def find_arrival(values: Iterable[Sequence[TimedValue]], target: Target) -> floa
     return max(known) if known and len(known) == len(arrivals) else None
 
 
-def summarize_steps(ends: Sequence[Event]) -> dict[str, float]:
+def summarize_steps(ends: Sequence[Event]) -> dict[str, Any]:
     """Combine the ranks' `end` events into the fields of a `ScriptRun`, such as the slowest rank's time of a step."""
     return {
         "steps": min(end["steps"] for end in ends),
         "seconds": max(end["seconds"] for end in ends),
         "step_s": max(end["step_s"] for end in ends),
-        "waited_s": mean(end["waited_s"] for end in ends),
+        "waited_s": to_finite(fmean(end["waited_s"] for end in ends)),
         "step_bytes": max(end["bytes"] for end in ends),
         "cpu_wait": max(end.get("cpu_wait", 0.0) for end in ends),
     }

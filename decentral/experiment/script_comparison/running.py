@@ -20,7 +20,7 @@ from typing import IO
 from decentral.errors import ConfigError
 from decentral.experiment.script_comparison.rank_logs import RunLogs, TimedValue, find_arrival
 from decentral.experiment.script_comparison.target import Target
-from decentral.integrations.loop.measurement.step_log import STOP_FILE
+from decentral.integrations.loop.measurement.step_log import SITE_FOLDER, STOP_FILE
 from decentral.runtime.launch.launch_order import build_order_variables
 from decentral.runtime.launch.process_settings import end_with_parent
 
@@ -30,7 +30,7 @@ LOOK_S = 0.1
 SETTLE_S = 1.0
 """Seconds for which the target must stay reached, since other ranks may report a moment later."""
 HINT_S = 60.0
-"""Seconds after which the user is told if the script has not called `decentral.wrap`, since it may never end."""
+"""Seconds after which the user is told if the script has not begun to train, since it may never end."""
 END_S = 10.0
 """Seconds that an interrupted command gets to end after each signal."""
 _PYTHON_ERROR = re.compile(r"(?:\[(?:rank|default) ?\d+\]:? ?)?((?:\w+\.)*\w*(?:Error|Exception)\b.*)")
@@ -75,6 +75,7 @@ def run_command(
     # The folder of this Python comes last, for a torchrun beside it whose environment is not activated.
     path = os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)])
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PATH": path, **build_order_variables(), **variables}
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(SITE_FOLDER), os.environ.get("PYTHONPATH")]))
     try:
         process = subprocess.Popen(
             command,
@@ -130,8 +131,8 @@ def _watch(
             hint_at = inf
             if not RunLogs.read(folder).method:
                 log(
-                    f"decentral.wrap was not called within {HINT_S:g} s, so nothing is measured yet; see "
-                    f"{folder / LOG_FILE}"
+                    f"decentral.wrap was not called within {HINT_S:g} s, and no DDP has run, so nothing is measured "
+                    f"yet; see {folder / LOG_FILE}"
                 )
         if target is None:
             continue

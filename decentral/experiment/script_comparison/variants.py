@@ -42,7 +42,7 @@ class Variant:
 
     Args:
         name: the variant's name in tables.
-        variables: environment variables that `decentral.wrap` reads.
+        variables: environment variables that `decentral.wrap` reads, or the observer of a script's own DDP.
     """
 
     name: str
@@ -118,6 +118,13 @@ def choose_variants(method: str, graph: GraphName = None) -> list[Variant]:
         }
     variants["DSGD("] = Variant("dsgd", {ALGORITHM: "dsgd"})
     return [variant for prefix, variant in variants.items() if not method.startswith(prefix)]
+
+
+def choose_ddp_variants(method: str) -> list[Variant]:
+    """Return the default variant for a script that builds its own DDP: with the hook if it has none, else without."""
+    if method.startswith(DDP):
+        return [Variant(f"{TREES} bits=auto", {ALGORITHM: _format({"name": TREES, "bits": "auto"})})]
+    return [Variant("ddp", {ALGORITHM: "ddp"})]
 
 
 def _build_trees(name: str, graph: GraphName, **options: int) -> Variant:

@@ -94,6 +94,7 @@ class Session:
         world = replace(world, has_one_end=True)
         self.world = world
         self._log = log
+        self.has_wrapped = False
         self._run_numbers = count() if epochs is None else epochs
         # The run number of a `wrap` that refused its arguments. The next `wrap` reuses the number, since the other
         # ranks may have given valid arguments.
@@ -201,6 +202,7 @@ class Session:
         replica.local.warns_of_collectives = world.speaks_for_job and world.size > 1 and not replica.is_plain
         watcher.log = self._log
         self._log = None
+        self.has_wrapped = True
         if watcher.log is not None:
             momenta = read_momenta(plan.node_plan.algorithm, plan.local.example)
             watcher.log.describe(plan.description, lambda: replica.transports, max(momenta))

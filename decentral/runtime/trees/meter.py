@@ -28,6 +28,8 @@ from decentral.topology.trees.hops import Stage
 WARM_UP_STEPS = 2
 """They connect, compile, and rebuild DDP's buckets."""
 TIMED_STEPS = 3
+REPORTED_STEPS = WARM_UP_STEPS + 2 * (TIMED_STEPS + 1)
+"""By this step, the bits that `auto` has chosen first are timed."""
 REVIEW_S = 60.0
 """The shortest time between two reviews."""
 REVIEW_SHARE = 0.005

@@ -150,7 +150,7 @@ def test_a_command_that_does_not_train_is_told(tmp_path: Path, monkeypatch: pyte
 
     run_command([sys.executable, "-c", WAITS_FOR_A_FILE, str(told)], {}, tmp_path, None, log)
     (line,) = lines
-    assert line.startswith("decentral.wrap was not called within 0 s, so nothing is measured yet")
+    assert line.startswith("decentral.wrap was not called within 0 s, and no DDP has run, so nothing is measured yet")
 
 
 def measure(folder: Path) -> str:

@@ -20,8 +20,7 @@ from decentral.config.notices import print_stderr
 from decentral.config.values import RefusedError, one_line
 from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.settings import prefix_errors_with_key, resolve_plain_method
-from decentral.integrations.loop.measurement.step_log import Measurement
-from decentral.runtime.launch.world import World
+from decentral.integrations.loop.measurement.step_log import Measurement, Ranks
 from decentral.topology import gallery
 from decentral.topology.network_graph import name_network
 
@@ -44,6 +43,7 @@ class Overrides:
         rate: the learning rate of the optimizer's first group; the other groups keep their ratio to the first.
         rate_factor: multiplies all learning rates.
         measurement: what `decentral compare` wants measured, if it has started the script.
+        is_emulated: whether it also asks for an emulated network.
     """
 
     algorithm: Any = None
@@ -51,6 +51,7 @@ class Overrides:
     rate: float | None = None
     rate_factor: float = 1.0
     measurement: Measurement | None = None
+    is_emulated: bool = False
 
     @classmethod
     def parse(cls, variables: Mapping[str, str]) -> "Overrides":
@@ -66,10 +67,12 @@ class Overrides:
         except ConfigError as error:
             raise ConfigError(f"{RATE}: {error}") from error
         text = variables.get(MEASUREMENT)
-        return cls(algorithm, topology, rate, factor, Measurement.from_json(text) if text else None)
+        return cls(
+            algorithm, topology, rate, factor, Measurement.from_json(text) if text else None, EMULATE in variables
+        )
 
     @classmethod
-    def of_job(cls, world: World) -> "Overrides":
+    def of_job(cls, world: Ranks) -> "Overrides":
         """Return the overrides of rank 0's environment. All ranks call this method together.
 
         Some launchers pass variables only to the ranks on their own host, so the other ranks' variables are ignored.
@@ -77,7 +80,7 @@ class Overrides:
         Raises:
             SystemExit: a value is invalid; rank 0 says so in one line.
         """
-        names = (ALGORITHM, TOPOLOGY, RATE, MEASUREMENT)
+        names = (ALGORITHM, TOPOLOGY, RATE, MEASUREMENT, EMULATE)
         variables = {name: os.environ[name] for name in names if os.environ.get(name, "").strip()}
         try:
             return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(variables))))

@@ -17,20 +17,21 @@ from math import inf
 from pathlib import Path
 from socket import gethostname
 from time import perf_counter, time
-from typing import Any, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import torch
 
 from decentral.integrations.loop.measurement.printed_values import watch_output
 from decentral.runtime.cpu_wait import CpuWait
 from decentral.runtime.launch.process_settings import count_cores
-from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import CPU, synchronize
 
 T = TypeVar("T")
 
 STOP_FILE = "stop"
 """Name of the file by which `decentral compare` ends a run that has reached its target."""
+SITE_FOLDER = Path(__file__).with_name("site")
+"""On the PYTHONPATH of a script, it lets the steps of its own DDP be measured."""
 LOOK_S = 0.5
 """Seconds between two checks for `STOP_FILE`."""
 WARM_UP_SHARE = 5
@@ -48,6 +49,7 @@ class Measurement:
         seconds: the run ends after so many seconds of training.
         has_target: the run ends when `STOP_FILE` appears in the folder.
         pattern: finds the target's value in a line that a rank prints.
+        may_advise: a script with plain DDP ends after a few steps of the hook, with what that has measured.
     """
 
     folder: str
@@ -55,6 +57,7 @@ class Measurement:
     seconds: float | None = None
     has_target: bool = False
     pattern: str | None = None
+    may_advise: bool = False
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -64,18 +67,33 @@ class Measurement:
         return cls(**json.loads(text))
 
 
-def _locate_log(world: World, measurement: Measurement) -> Path:
+class Ranks(Protocol):
+    """What a measurement needs of a `World`."""
+
+    @property
+    def rank(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def is_first(self) -> bool: ...
+
+    def broadcast_text(self, key: str, text: str, /) -> str: ...
+
+
+def _locate_log(world: Ranks, measurement: Measurement) -> Path:
     return Path(measurement.folder) / f"rank-{world.rank}.jsonl"
 
 
 class StepLog:
-    """Records the steps of the first model that this rank wraps, in the rank's file of JSON lines.
+    """Records the steps of the first model that this rank trains, in the rank's file of JSON lines.
 
     Args:
         world: the world of all ranks, which end after the same step.
     """
 
-    def __init__(self, world: World, measurement: Measurement) -> None:
+    def __init__(self, world: Ranks, measurement: Measurement) -> None:
         self._rank = world.rank
         self._size = world.size
         self._world = world
@@ -101,23 +119,33 @@ class StepLog:
             watch_output(re.compile(measurement.pattern), self._record_printed)
 
     @classmethod
-    def open(cls, world: World, measurement: Measurement) -> "StepLog | None":
+    def open(cls, world: Ranks, measurement: Measurement) -> "StepLog | None":
         """Return the log of this rank; None if the rank has written a log before `decentral.shutdown`."""
         path = _locate_log(world, measurement)
         path.parent.mkdir(parents=True, exist_ok=True)
         return None if path.exists() else cls(world, measurement)
 
     def describe(
-        self, method: str, list_transports: Callable[[], Collection[str]] = tuple, momentum: float | None = None
+        self,
+        method: str,
+        list_transports: Callable[[], Collection[str]] = tuple,
+        momentum: float | None = None,
+        *,
+        has_own_ddp: bool = False,
     ) -> None:
         """Record which method the loop runs, and at the end what `list_transports` says has carried its messages.
 
         Args:
             momentum: the largest momentum of the optimizer and the method.
+            has_own_ddp: whether the script builds a DistributedDataParallel, in place of calling `wrap`.
         """
         self._list_transports = list_transports
         place = {"size": self._size, "host": gethostname(), "cores": count_cores()}
-        self._write(event="method", method=method, momentum=momentum, **place)
+        self._write(event="method", method=method, momentum=momentum, has_own_ddp=has_own_ddp, **place)
+
+    def advise(self, bits: float, ratio: float, speedup: float, ranks_per_node: object) -> None:
+        """Record what the hook has measured in a script with plain DDP, and its settings."""
+        self._write(event="advice", bits=bits, ratio=ratio, speedup=speedup, ranks_per_node=ranks_per_node)
 
     @property
     def seconds(self) -> float:
@@ -166,7 +194,7 @@ class StepLog:
         """Record the end of a step.
 
         Args:
-            waited_s: seconds of communication since the first step.
+            waited_s: seconds of communication since the first step; NaN if they are not known.
             bytes_sent: bytes sent since the first step.
             device: the model's device.
 
@@ -185,10 +213,14 @@ class StepLog:
         self._waits.append(waited_s)
         self._bytes.append(bytes_sent)
         if steps >= self._limit or (steps >= self._next_look and self._is_over(steps)):
-            self.close()
-            if self._rank == 0:
-                sys.stderr.write(f"decentral: stopped by `decentral compare` after {steps} steps\n")
-            raise SystemExit(0)
+            self.stop(steps)
+
+    def stop(self, steps: int) -> NoReturn:
+        """End the log and the script."""
+        self.close()
+        if self._rank == 0:
+            sys.stderr.write(f"decentral: stopped by `decentral compare` after {steps} steps\n")
+        raise SystemExit(0)
 
     def _is_over(self, steps: int) -> bool:
         """Return whether the run ends here. Node 0 decides, and says after which step all look again."""
