@@ -23,6 +23,11 @@ def test_ranks_get_the_same_mean_in_one_communicator_without_waiting(case: str, 
 
 
 @pytest.mark.gpu
+def test_the_shards_of_a_node_join_the_same_collectives(tmp_path: Path) -> None:
+    run_job(f"{CASES} wrap_shards", count_ranks(4) // 2 * 2, tmp_path)
+
+
+@pytest.mark.gpu
 def test_gradients_of_a_gpu_travel_over_gloo(tmp_path: Path) -> None:
     run_job(f"{CASES} hook_over_gloo", 2, tmp_path)
 

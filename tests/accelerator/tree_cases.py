@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
+from unittest.mock import patch
 
 import networkx as nx
 import pytest
@@ -218,6 +219,27 @@ def wrap_nodes() -> None:
     decentral.init(timeout_s=120, ranks_per_node=2)
     choose_gpu()
     train_wrapped("complete", 4)
+    decentral.shutdown()
+
+
+def wrap_shards() -> None:
+    """The shards are uneven, and by their own sizes the ranks of a node would end a bucket at different parameters."""
+    from torch.distributed.fsdp import fully_shard
+
+    decentral.init(timeout_s=120, ranks_per_node=2)
+    choose_gpu()
+    model = fully_shard(build_model().cuda(), mesh=decentral.node_mesh())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    algorithm = {"name": "tree-allreduce", "bucket_mb": 450 / 2**20}
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="complete")
+    with patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as all_to_all:
+        for step in range(3):
+            optimizer.zero_grad()
+            compute_loss(model, step).backward()
+            optimizer.step()
+    assert all_to_all.call_count == (3 * 2 * 4 if dist.get_world_size() > 2 else 0)  # steps, buckets, hops
+    assert_equal_on_all_ranks(torch.cat([parameter.full_tensor().flatten() for parameter in model.parameters()]))
+    decentral.unwrap(model)
     decentral.shutdown()
 
 

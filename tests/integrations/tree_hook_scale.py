@@ -60,16 +60,18 @@ def check_collectives_give_the_bits_of_sends() -> None:
 
 
 def check_only_the_complete_graph_has_collectives() -> None:
-    for graph, expected in {
-        "complete": {"all_reduce": 1, "all_to_all_single": 2},
-        "star": {"batch_isend_irecv": 4},
-    }.items():
+    rows = [
+        ("complete", 1, {"all_reduce": 1, "all_to_all_single": 2}),
+        ("complete", 2, {"all_to_all_single": 6}),
+        ("star", 1, {"batch_isend_irecv": 4}),
+    ]
+    for graph, ranks_per_node, expected in rows:
         with use_batch_lanes() as counts:
-            average = build_average(draw(SHAPES), TreeState(graph))
+            average = build_average(draw(SHAPES), TreeState(graph, ranks_per_node=ranks_per_node))
             average(draw(SHAPES))
             counts.clear()
             average(draw(SHAPES))
-        assert counts == expected, (graph, counts)
+        assert counts == expected, (graph, ranks_per_node, counts)
 
 
 def check_the_first_step_has_no_larger_messages_than_the_others() -> None:

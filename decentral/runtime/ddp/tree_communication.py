@@ -1,6 +1,7 @@
 """How DDP averages gradients under the method `tree-allreduce`: by the hook of `runtime/trees/`."""
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 from weakref import finalize, proxy
 
@@ -35,6 +36,7 @@ class TreeCommunication(DDPCommunication):
 
     Attributes:
         trees: averages buckets, once the ranks are connected.
+        bucket_bytes: from which on a bucket is full.
     """
 
     takes_averager = False
@@ -53,7 +55,7 @@ class TreeCommunication(DDPCommunication):
         self._routes = method.get_routes(world.size)
         self._bits: BitSetting = method.bits
         self._average_bytes: dict[float, int] = {}  # by bits
-        self._bucket_bytes: float = method.bucket_mb * 2**20
+        self.bucket_bytes: float = method.bucket_mb * 2**20
         self._layout = layout
         self._world = world
         self._epoch = epoch
@@ -61,7 +63,7 @@ class TreeCommunication(DDPCommunication):
 
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
         self.trees = connect_trees(self._world, self._epoch, self._routes, self._bits, parameters, self._is_sharded)
-        self.trees.bucket_bytes = self._bucket_bytes
+        self.trees.bucket_bytes = inf if self._is_sharded else self.bucket_bytes  # uneven shards would get other runs
         self.transport = self.trees.lanes.name
         finalize(node, self.trees.lanes.close).atexit = False
         self._node = proxy(node)

@@ -63,6 +63,7 @@ class TreeAverage:
         self._terms = place.nodes * len(place.node_ranks)
         self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
         self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
+        self._has_collective = lanes.has_collectives and place.packing.has_all_stars
         self._last_index = inf
         self._count: StepCount | None = None  # of the latest step
         self.accumulation = Accumulation()
@@ -155,7 +156,8 @@ class TreeAverage:
             after: list[Stage[Tensor]] = []
             own = values
             if len(node_ranks) > 1:
-                before, own, after = surround_with_node(values, matrices, self.place.rank, node_ranks)
+                group_size = self._terms if self._has_collective else None
+                before, own, after = surround_with_node(values, matrices, self.place.rank, node_ranks, group_size)
             average = prepare(own)
             run([*before, *self._address_stages(average.list_stages())])
             run([*self._address_stages(average.list_mask_stages()), *after])
@@ -227,14 +229,12 @@ class TreeAverage:
     def _find_program(self, matrices: tuple[Matrix, ...]) -> BucketProgram:
         if matrices not in self._programs:
             place = self.place
-            # FSDP's shards may fill their buckets at different parameters, and all would have to join a collective.
-            has_collective = self.lanes.has_collectives and place.packing.has_all_stars and not place.is_sharded
             routes = BucketRoutes(matrices, place.packing, place.node, self._bits)
             self._programs[matrices] = BucketProgram(
                 routes,
                 self._terms,
                 self.lanes.device,
-                has_collective=has_collective,
+                has_collective=self._has_collective,
                 shares_collective=place.ranks_per_node > 1,
             )
         return self._programs[matrices]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -48,12 +49,20 @@ def connect_trees(
     if has_nccl and "nccl" in read_backend(dist.group.WORLD, device):
         dist.all_reduce(torch.zeros(1, device=device))  # NCCL's first operation in a group needs all ranks
         lanes: Lanes = BatchLanes(dist.group.WORLD, device)
+        if is_sharded:
+            lanes.has_collectives = _share_all_parameters(world, parameters)
     else:
         lanes = _connect_lanes(job, epoch, place.list_neighbors())
     average = TreeAverage(place, bits, lanes, parameters)
     if is_sharded:
         average.meter.max_in_node = partial(world.ranks.max, "a step")
     return average
+
+
+def _share_all_parameters(world: World, parameters: Sequence[Any]) -> bool:
+    """Return whether each parameter is on all ranks of the node. Only then have they the same buckets."""
+    is_partial = any(parameter.device_mesh.size() < world.ranks.size for parameter in parameters)
+    return not world.ranks.any("the start of tree-allreduce", is_partial)
 
 
 def _agree_on_packing(world: World, key: str, routes: Routes, nbytes: float) -> Packing:

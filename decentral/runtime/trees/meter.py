@@ -204,7 +204,6 @@ class _StageBytes:
     """Counts what a rank's stages send to other nodes."""
 
     def __init__(self, place: TreeRank) -> None:
-        self._rank = place.rank
         self._node_ranks = place.node_ranks
         self._nodes = place.nodes
 
@@ -214,5 +213,6 @@ class _StageBytes:
             nbytes += 2 * (self._nodes - 1) * stage.maximum.nbytes // self._nodes
         if stage.all_to_all is not None:
             sizes = stage.all_to_all.sent_sizes
-            nbytes += (sum(sizes) - sizes[self._rank]) * stage.all_to_all.sent.itemsize
+            within_node = sum(sizes[self._node_ranks.start : self._node_ranks.stop])
+            nbytes += (sum(sizes) - within_node) * stage.all_to_all.sent.itemsize
         return nbytes

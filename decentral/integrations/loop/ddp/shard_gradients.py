@@ -17,7 +17,7 @@ from decentral.patches.backward_pass import call_after_backward
 from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.ddp.tree_communication import TreeCommunication
-from decentral.runtime.shards import get_shard, wrap_shard
+from decentral.runtime.shards import count_parts, get_shard, wrap_shard
 from decentral.runtime.trees.runs import cut_into_runs
 
 
@@ -43,7 +43,7 @@ class ShardGradients:
         self._node = node
         self._communication = communication
         self._parameters = parameters
-        self._buckets = _form_buckets(parameters, communication.trees.bucket_bytes)
+        self._buckets = _form_buckets(parameters, communication.bucket_bytes)
         self._may_average = may_average
         self._on_begin = on_begin
         self._arrived: set[Tensor] = set()  # the parameters with a gradient of this backward pass
@@ -137,6 +137,10 @@ class ShardGradients:
 
 
 def _form_buckets(parameters: Sequence[nn.Parameter], bucket_bytes: float) -> list[list[nn.Parameter]]:
-    """Group parameters from the last to the first, as their gradients usually arrive."""
+    """Group parameters from the last to the first, as their gradients usually arrive.
+
+    Shards count with their mean size, so that all ranks of a node have the same buckets, as a collective needs.
+    """
     backward = [*reversed(parameters)]
-    return [backward[run] for run in cut_into_runs([get_shard(p).nbytes for p in backward], bucket_bytes)]
+    sizes = [parameter.numel() * parameter.itemsize // count_parts(parameter) for parameter in backward]
+    return [backward[run] for run in cut_into_runs(sizes, bucket_bytes)]
