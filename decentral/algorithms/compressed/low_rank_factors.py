@@ -3,16 +3,12 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.compression import orthonormal
 from decentral.interface.peer import Block, Layout
 from decentral.seeding import build_generator
-from decentral.topology.stochastic_matrices import Floats
-
-NEGLIGIBLE = 1e-4
-"""Share of a row's norm below which its part orthogonal to earlier rows counts as rounding error."""
 
 
 class MatrixBlock(NamedTuple):
@@ -98,31 +94,8 @@ def orthonormalize(
     total = sum(rank * length for rank, length in sizes)
     if x.is_meta:
         return x.new_empty(total)
-
-    def draw() -> Floats:
-        return build_generator(seed, -1, purpose).standard_normal(total)
-
-    result, start = np.array(draw() if factors is None else factors.cpu().double().numpy()), 0
-    for rank, length in sizes:
-        rows = result[start : start + rank * length].reshape(rank, length)
-        for i in range(rank):
-            if not _orthonormalize_row(rows, i):
-                rows[i] = draw()[start : start + rank * length].reshape(rank, length)[i]
-                _orthonormalize_row(rows, i)
-        start += rank * length
-    return torch.from_numpy(result).to(x.device, x.dtype)
-
-
-def _orthonormalize_row(rows: Floats, i: int) -> bool:
-    """Orthonormalize row i against earlier rows, in place; return False if only rounding error is left of it.
-
-    Rounding error would differ between the two ends of an edge if they compute on different machines.
-    """
-    initial_length = np.linalg.norm(rows[i])
-    for _ in range(2 if i else 0):  # the second pass removes the rounding error of the first
-        rows[i] -= (rows[:i] @ rows[i]) @ rows[:i]
-    length = np.linalg.norm(rows[i])
-    if not length > NEGLIGIBLE * initial_length:
-        return False
-    rows[i] /= length
-    return True
+    drawn = torch.from_numpy(build_generator(seed, -1, purpose).standard_normal(total)).to(x)
+    result = drawn.clone() if factors is None else factors.to(x, copy=True)
+    for rows, spare in zip(_split(result, sizes), _split(drawn, sizes), strict=True):
+        rows.copy_(orthonormal.orthonormalize(orthonormal.orthonormalize(rows.T, spare.T)).T)
+    return result
