@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.compression.trees.bit_choice import AUTO, BitSetting
-from decentral.compression.trees.block_codes import TREE_CODES
+from decentral.compression.trees.block_codes import FEWEST_BITS, TREE_CODES, has_code
 from decentral.errors import ConfigError
 from decentral.integrations.mistakes import entry_point
 from decentral.integrations.unused_hook import UnusedHookWatch
@@ -50,9 +50,10 @@ class TreeState:
     Args:
         topology: a connected undirected graph, in any form that `decentral.wrap` accepts. The spanning trees are chosen
             to fit the bandwidths in the edge attribute `rate`, or those that `"auto"` measures.
-        bits: bits per gradient element in a message: 1, 2, 4 or 8, or 16 for bfloat16, or 32 for float32. Below 4 bits,
-            the hook uses error feedback, which takes 4 bytes per parameter on each rank. `"auto"` measures compute and
-            network in the first steps, and takes the bits that should reach a loss soonest.
+        bits: bits per gradient element in a message: 1, 2, 4 or 8; 16 for bfloat16; 32 for float32; or a fraction from
+            0.1, which sends low-rank factors. Below 4 bits, error feedback takes 4 to 5 bytes per parameter on each
+            rank. `"auto"` measures compute and network in the first steps, and takes the bits that should reach a loss
+            soonest.
         ranks_per_node: how many consecutive ranks form one node of the graph, or `"host"` for all ranks of a host.
             Default: the value given to `decentral.init`; otherwise `"host"` if a NetworkX graph has one node per host;
             otherwise 1.
@@ -79,8 +80,11 @@ class TreeState:
         ranks_per_node: int | Literal["host"] | None = None,
         process_group: Any = None,
     ) -> None:
-        if bits != AUTO and (type(bits) is not int or bits not in TREE_CODES):
-            raise ConfigError(f"found bits={bits!r}; required: one of {', '.join(map(str, TREE_CODES))}, or auto")
+        if bits != AUTO and not has_code(bits):
+            whole = ", ".join(map(str, TREE_CODES))
+            raise ConfigError(
+                f"found bits={bits!r}; required: a number from {FEWEST_BITS} to 1, one of {whole}, or auto"
+            )
         self._reset(topology, bits, ranks_per_node, process_group)
         if dist.is_initialized():
             self._nodes = self._read_nodes()

@@ -53,9 +53,11 @@ def assert_clean_job(folder: Path, module: str, *words: str) -> None:
     assert codes == [0] * RANKS
 
 
-@for_each(bits=[0, 3, 64, -4, 4.0, "4", True, None])
+@for_each(bits=[0, 0.09, 1.5, 3, 64, -4, float("nan"), "4", True, None])
 def test_other_bits_are_refused(bits: object) -> None:
-    with pytest.raises(ConfigError, match=r"^found bits=.*; required: one of 1, 2, 4, 8, 16, 32, or auto$"):
+    with pytest.raises(
+        ConfigError, match=r"^found bits=.*; required: a number from 0\.1 to 1, one of 1, 2, 4, 8, 16, 32, or auto$"
+    ):
         decentral.TreeState(bits=bits)
 
 

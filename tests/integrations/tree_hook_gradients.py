@@ -28,7 +28,7 @@ from tests.integrations.tree_hook_settings import count_sent_bytes
 
 SHAPE = (37, 50)
 SHAPES = (SHAPE, (70,), (8, 6, 3, 3))
-SETTINGS = ((2, 2), (4, 1), (2, 1), (1, 1), (8, 2))
+SETTINGS = ((2, 2), (4, 1), (2, 1), (1, 1), (0.3, 2), (0.3, 1), (8, 2))
 """Bits, and ranks of a node."""
 
 
@@ -36,7 +36,7 @@ def draw_mask(seed: int) -> Tensor:
     return torch.rand(SHAPE, generator=torch.Generator().manual_seed(seed)) < 0.3
 
 
-def build_layer(bits: int, ranks_per_node: int, weights: Tensor) -> tuple[nn.Parameter, Callable[[Tensor], Tensor]]:
+def build_layer(bits: float, ranks_per_node: int, weights: Tensor) -> tuple[nn.Parameter, Callable[[Tensor], Tensor]]:
     """Return a matrix with these weights, and a function that averages a gradient of it."""
     module = Prescribed([weights])
     module.weights[0].data.copy_(weights)
@@ -45,6 +45,7 @@ def build_layer(bits: int, ranks_per_node: int, weights: Tensor) -> tuple[nn.Par
     def average(gradient: Tensor) -> Tensor:
         model.zero_grad()
         model([gradient]).backward()
+        module.weights[0].data.mul_(1.1)  # in place of a step
         return module.weights[0].grad
 
     return module.weights[0], average
@@ -57,7 +58,7 @@ def draw_with_dead_units(step: int) -> Tensor:
     return gradient * (chance < 1)
 
 
-def assert_zeros_of_ddp(found: Tensor, given: Tensor, bits: int) -> None:
+def assert_zeros_of_ddp(found: Tensor, given: Tensor, bits: float) -> None:
     assert_mean([found], [given], 1.5 * LARGEST_ERRORS[bits])
     is_zero = ~gather([given]).any(0).view(SHAPE)
     assert not found[is_zero].any()

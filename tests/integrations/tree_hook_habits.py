@@ -5,6 +5,7 @@ import pickle
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import product
 from typing import Any
 
 import torch
@@ -24,7 +25,13 @@ from tests.integrations.tree_hook_ranks import (
     select_rows,
 )
 
-SETTINGS = (("star", 4, 1, 0.25), ("ring", 32, 1, 1e-5), ("complete", 4, 1, 0.25), ("path", 2, 2, 0.7))
+SETTINGS = (
+    ("star", 4, 1, 0.25),
+    ("ring", 32, 1, 1e-5),
+    ("complete", 4, 1, 0.25),
+    ("path", 2, 2, 0.7),
+    ("ring", 0.9, 1, 0.7),
+)
 """Graph, bits, ranks of a node, and the largest error of the whole change of the parameters, relative to DDP's."""
 
 Distribute = Callable[..., DistributedDataParallel]
@@ -242,8 +249,10 @@ def check_a_compiled_step_that_contains_the_backward_pass() -> None:
 
 def check_copies_of_a_model_with_its_state_continue_with_the_same_bits() -> None:
     """DDP leaves its hook out of a copy, so the script registers the copied state again."""
-    for duplicate in select_rows([lambda pair: pickle.loads(pickle.dumps(pair)), copy.deepcopy]):
-        state = TreeState("ring", 2)
+    for bits, duplicate in select_rows(
+        product((2, 0.5), (lambda pair: pickle.loads(pickle.dumps(pair)), copy.deepcopy))
+    ):
+        state = TreeState("ring", bits)
         model = add_hook(build_network(), state)
         train(model)
         other, other_state = duplicate((model, state))

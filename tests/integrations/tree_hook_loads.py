@@ -35,12 +35,12 @@ TINY_FIRST_BUCKETS = TINY_BUCKETS | {"find_unused_parameters": True}
 Average = Callable[[Sequence[Tensor]], list[Tensor]]
 
 
-def start(bits: int = 2, ranks_per_node: int = 1, group: Any = None, **options: Any) -> tuple[TreeState, Average]:
+def start(bits: float = 2, ranks_per_node: int = 1, group: Any = None, **options: Any) -> tuple[TreeState, Average]:
     state = TreeState("ring", bits, ranks_per_node=ranks_per_node, process_group=group)
     return state, build_average(draw(SHAPES), state, process_group=group, **options)
 
 
-def take_steps(average: Average, steps: range, bits: int = 2, group: Any = None) -> Tensor:
+def take_steps(average: Average, steps: range, bits: float = 2, group: Any = None) -> Tensor:
     """Assert that each step gives all ranks the mean; return the last."""
     for step in steps:
         given = draw(SHAPES, step)
@@ -52,7 +52,7 @@ def take_steps(average: Average, steps: range, bits: int = 2, group: Any = None)
 def check_ranks_that_load_different_steps_get_one_mean() -> None:
     """The step seeds the signs, so ranks with different steps decoded different gradients."""
     rank = dist.get_rank()
-    for bits, ranks_per_node in select_rows([(4, 1), (2, 2), (2, 1), (8, 2)], 2):
+    for bits, ranks_per_node in select_rows([(4, 1), (2, 2), (0.3, 1), (2, 1), (8, 2)], 2):
         with note(bits, ranks_per_node):
             state, average = start(bits, ranks_per_node, **TINY_BUCKETS)
             if rank == 3:
@@ -125,7 +125,7 @@ def check_the_errors_of_release_0_5_are_in_the_order_of_the_first_buckets() -> N
 
 
 def check_a_distributed_checkpoint_fills_a_fresh_state() -> None:
-    for bits, is_object in select_rows(product((2, 4), (True, False)), 2):
+    for bits, is_object in select_rows(product((2, 0.3, 4), (True, False)), 2):
         folder = f"checkpoint-{bits}-{is_object}"
         state, average = start(bits)
         take_steps(average, range(2), bits)
@@ -142,7 +142,7 @@ def check_a_distributed_checkpoint_fills_a_fresh_state() -> None:
 def check_a_distributed_checkpoint_is_loaded_on_more_and_fewer_ranks_and_in_other_bits() -> None:
     pair = dist.new_group([0, 1])
     is_in_pair = dist.get_rank() < 2
-    for saved_bits, bits in select_rows([(2, 2), (4, 2), (2, 4)]):
+    for saved_bits, bits in select_rows([(2, 2), (0.3, 0.3), (2, 0.3), (0.3, 2), (4, 2), (2, 4)]):
         folder = f"checkpoint-of-{saved_bits}-for-{bits}"
         if is_in_pair:
             state, average = start(saved_bits, group=pair)
@@ -151,7 +151,7 @@ def check_a_distributed_checkpoint_is_loaded_on_more_and_fewer_ranks_and_in_othe
         dist.barrier()
         state, average = start(bits)
         dcp.load({"hook": state}, checkpoint_id=folder)
-        assert bool(list_errors(state)) == (is_in_pair and bits == saved_bits)
+        assert bool(list_errors(state)) == (is_in_pair and max(bits, saved_bits) < 4)
         take_steps(average, range(2), bits)
         dcp.save({"hook": state}, checkpoint_id=f"{folder}-again")
         if is_in_pair:

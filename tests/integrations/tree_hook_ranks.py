@@ -26,10 +26,11 @@ ROOT = Path(__file__).parents[2]
 RANKS = 4
 PATIENCE_S = 240
 WIDTHS = (1, 2, 4, 8, 16, 32)
-LARGEST_ERRORS = {1: 2.5, 2: 1.2, 4: 0.3, 8: 0.03, 16: 0.01, 32: 1e-6}
+LARGEST_ERRORS = {0.3: 1.3, 1: 2.5, 2: 1.2, 4: 0.3, 8: 0.03, 16: 0.01, 32: 1e-6}
 """By bits, of one step on four ranks, relative to the norm of a mean of independent gradients."""
 
 ALL_ROWS_VARIABLE = "DECENTRAL_TESTS_ALL_ROWS"
+_WEIGHTS = torch.Generator().manual_seed(0)
 
 Row = TypeVar("Row")
 Case = Callable[[], None]
@@ -125,6 +126,8 @@ def build_average(like: Sequence[Tensor], state: Any, **options: Any) -> Callabl
     def average(gradients: Sequence[Tensor]) -> list[Tensor]:
         model.zero_grad()
         model(gradients).backward()
+        for parameter in model.parameters():  # in place of a step, without which the errors of factors are dropped
+            parameter.data.normal_(generator=_WEIGHTS)
         return [parameter.grad.clone() for parameter in model.parameters()]
 
     return average
@@ -170,8 +173,10 @@ def assert_same_on_ranks(tensors: Sequence[Tensor], group: Any = None) -> None:
 def assert_mean(found: Sequence[Tensor], given: Sequence[Tensor], limit: float, group: Any = None) -> float:
     """Assert that all ranks have the same bits, within a relative error of the exact mean; return that error."""
     assert_same_on_ranks(found, group)
-    error = measure_error(flatten(found), gather(given, group).mean(0))
+    exact = gather(given, group).mean(0)
+    error = measure_error(flatten(found), exact)
     assert error <= limit, f"found the error {error:.3g}; required: at most {limit:.3g}"
+    assert flatten(found) @ exact > 0, "the result does not point toward the mean"
     return error
 
 

@@ -1,7 +1,8 @@
-"""Recipes that gossip changes, trained with `tree_hook` in 4 bits and with DDP alone."""
+"""Recipes that gossip changes, trained with `tree_hook` and with DDP alone."""
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -46,7 +47,7 @@ def check_optimizers_that_normalize_their_gradients() -> None:
         assert hooked < 1.1 * plain < 0.4, (plain, hooked)
 
 
-def train_adversaries(build_state: Callable[[], Any]) -> float:
+def train_adversaries(build_state: Callable[[], Any], *, discards: bool = False) -> float:
     """Return how far the generator's mean is from that of the data, on average over the last steps."""
     torch.manual_seed(0)
     center = torch.tensor([2.0, -1.0])
@@ -60,8 +61,9 @@ def train_adversaries(build_state: Callable[[], Any]) -> float:
         scores = critic(torch.cat([real, generator.module(torch.randn(32, 2)).detach()]))
         (slopes,) = torch.autograd.grad(scores[:32].sum(), real, create_graph=True)
         descend(optimizers[1], (softplus(-scores[:32]) + softplus(scores[32:]) + slopes.square()).mean())
-        critic.requires_grad_(False)
-        descend(optimizers[0], softplus(-critic.module(generator(torch.randn(32, 2)))).mean())
+        critic.requires_grad_(discards)
+        judge = critic if discards else critic.module
+        descend(optimizers[0], softplus(-judge(generator(torch.randn(32, 2)))).mean())
         critic.requires_grad_(True)
         distances.append((generator.module(noise).mean(0) - center).norm().item())
     return sum(distances[-50:]) / 50
@@ -71,6 +73,12 @@ def check_adversaries_without_momentum_and_with_a_gradient_penalty() -> None:
     warnings.filterwarnings("ignore", "Grad strides do not match")  # of the penalty, also without the hook
     plain, hooked = (train_adversaries(build_state) for build_state in (lambda: None, lambda: TreeState("star")))
     assert hooked < 1.5 * plain < 0.7, (plain, hooked)
+
+
+def check_adversaries_whose_critic_discards_the_gradient_of_the_generators_step() -> None:
+    warnings.filterwarnings("ignore", "Grad strides do not match")
+    rounded, factorized = (train_adversaries(partial(TreeState, "star", bits), discards=True) for bits in (2, 0.5))
+    assert factorized < 1.5 * rounded < 0.7, (rounded, factorized)
 
 
 def check_all_ranks_skip_a_step_by_its_gradient_norm() -> None:

@@ -85,7 +85,7 @@ def measure_traffic(state: TreeState) -> torch.Tensor:
     average(given)
     with count_sent_bytes() as counts:
         found = average(given)
-    assert_mean(found, given, {1: 3.0, 2: 1.3}.get(state.bits, 0.3))
+    assert_mean(found, given, {0.3: 1.3, 1: 3.0, 2: 1.3}.get(state.bits, 0.3))
     return gather([counts])
 
 
@@ -131,9 +131,9 @@ def check_a_slow_link_carries_little() -> None:
 
 def check_messages_have_their_bits() -> None:
     """Each element goes up and down the three edges of a tree, so nothing is left for a collective to carry."""
-    for bits in select_rows((4, 1, 2, 8, 16, 32)):
+    for bits in select_rows((4, 0.3, 1, 2, 8, 16, 32)):
         per_element = 8 * float(measure_traffic(TreeState("ring", bits)).sum()) / (2 * (RANKS - 1) * ELEMENTS)
-        assert bits <= per_element < bits + 0.5, (bits, per_element)
+        assert bits - 0.02 <= per_element < bits + (0.1 if bits < 1 else 0.5), (bits, per_element)
 
 
 def check_ranks_of_a_host_send_their_shards_to_their_counterparts() -> None:

@@ -58,9 +58,18 @@ def check_errors_cancel_over_steps() -> None:
         assert abs(slope - 1) < 0.03, (bits, slope)
 
 
+def check_factors_deliver_the_rest_of_a_gradient_in_later_steps() -> None:
+    given = [tensor**3 + 1 for tensor in draw([(40, 50), (700,)])]
+    exact = gather(given).mean(0)
+    for ranks_per_node in select_rows((1, 2)):
+        average = build_average(given, TreeState("star", 0.9, ranks_per_node=ranks_per_node))
+        results = torch.stack([flatten(average(given)) for _ in range(60)])
+        assert measure_error(results.mean(0), exact) < measure_error(results[0], exact) / 4
+
+
 def check_bits_do_not_depend_on_buckets() -> None:
     layouts = (TINY_BUCKETS, {"bucket_cap_mb": 0.03, "gradient_as_bucket_view": True})
-    rows = (("ring", 2, 1), ("complete", 4, 1), ("path", 32, 1), ("complete", 1, 2))
+    rows = (("ring", 0.3, 1), ("ring", 2, 1), ("complete", 4, 1), ("path", 32, 1), ("complete", 1, 2), ("path", 0.3, 2))
     for graph, bits, ranks_per_node in select_rows(rows):
         averages = [
             build_average(draw(SHAPES), TreeState(graph, bits, ranks_per_node=ranks_per_node), **options)
@@ -72,7 +81,9 @@ def check_bits_do_not_depend_on_buckets() -> None:
 
 
 def check_a_nonfinite_gradient_reaches_all_ranks_and_no_later_step() -> None:
-    for bits, ranks_per_node in select_rows([(4, 1), (2, 2), (1, 1), (2, 1), (8, 1), (16, 1), (32, 1)]):
+    for bits, ranks_per_node in select_rows(
+        [(4, 1), (2, 2), (0.3, 1), (0.3, 2), (1, 1), (2, 1), (8, 1), (16, 1), (32, 1)]
+    ):
         state = TreeState("path", bits, ranks_per_node=ranks_per_node)
         average = build_average(draw(SHAPES), state, **TINY_BUCKETS)
         for step, (value, rank, parameter) in enumerate([(nan, 3, 0), (inf, 0, 3), (-inf, 1, 1)]):
@@ -87,9 +98,9 @@ def check_a_nonfinite_gradient_reaches_all_ranks_and_no_later_step() -> None:
 
 def check_errors_of_a_nonfinite_step_are_discarded() -> None:
     """After an overflow the other gradients are huge, and their errors would drown many steps at a lower loss scale."""
-    for ranks_per_node, parameter in select_rows(product((2, 1), (0, 3, 4))):
-        with note(ranks_per_node, parameter):
-            state = TreeState("path", 2, ranks_per_node=ranks_per_node)
+    for bits, ranks_per_node, parameter in select_rows(product((2, 0.3), (2, 1), (0, 3, 4))):
+        with note(bits, ranks_per_node, parameter):
+            state = TreeState("path", bits, ranks_per_node=ranks_per_node)
             average = build_average(draw(SHAPES), state, **TINY_BUCKETS)
             for step in range(2):
                 average(draw(SHAPES, step))
@@ -100,7 +111,7 @@ def check_errors_of_a_nonfinite_step_are_discarded() -> None:
             average(given)
             saved = flatten(list_errors(state))
             given = draw(SHAPES, 3)
-            assert_mean(average(given), given, LARGEST_ERRORS[2])
+            assert_mean(average(given), given, LARGEST_ERRORS[bits])
             assert not saved.any()
 
 
@@ -118,17 +129,17 @@ def check_a_nonfinite_sparse_gradient_discards_the_errors_of_dense_ones() -> Non
 
 def check_the_error_of_a_finite_spike_is_soon_forgotten() -> None:
     """A script clips the spike, but not its error. That came back as a constant push, for thousands of steps."""
-    for bits in select_rows((2, 1)):
+    for bits, limit in select_rows([(2, 0.84), (1, 1.75), (0.3, 1.4)]):
         average = build_average(draw(SHAPES[:1]), TreeState("star", bits))
         average([(1e4 if dist.get_rank() == 1 else 1) * tensor for tensor in draw(SHAPES[:1])])
         for step in range(1, 16):
             given = draw(SHAPES[:1], step)
             found = average(given)
-        assert_mean(found, given, 0.7 * LARGEST_ERRORS[bits])
+        assert_mean(found, given, limit)
 
 
 def check_a_loaded_state_gives_the_bits_of_an_unbroken_run() -> None:
-    rows = ((2, 2, True), (1, 1, True), (2, 1, False), (4, 1, True))
+    rows = ((2, 2, True), (0.3, 2, True), (1, 1, True), (2, 1, False), (0.3, 1, False), (4, 1, True))
     for bits, ranks_per_node, is_last_finite in select_rows(rows):
         states = [TreeState("path", bits, ranks_per_node=ranks_per_node) for _ in range(3)]
         unbroken, resumed, fresh = (build_average(draw(SHAPES), state, **TINY_BUCKETS) for state in states)
@@ -157,7 +168,7 @@ def check_the_errors_of_another_model_are_refused() -> None:
 
 
 def check_tiny_and_huge_gradients() -> None:
-    for bits, scale in select_rows(product((2, 1, 4, 8, 16), (1e-30, 1e30)), 2):
+    for bits, scale in select_rows(product((2, 0.3, 1, 4, 8, 16), (1e-30, 1e30)), 2):
         with note(bits, scale):
             average = build_average(draw(SHAPES), TreeState("ring", bits))
             for step in range(2):
@@ -241,13 +252,13 @@ def check_isolated_large_elements_drown_no_other_row_or_column() -> None:
 
 
 def check_rows_and_columns_that_are_zero_on_all_ranks_get_zero() -> None:
-    """They had gradients in the step before, so below 4 bits they have errors."""
+    """They had gradients in the step before, so at 1 and 2 bits they have errors. Factors would still deliver those."""
     masks = list_masks() | {"all": torch.ones(50, 50, dtype=torch.bool)}
     normal = draw([mask.shape for mask in masks.values()])
     given = [tensor.masked_fill(mask, 0) for mask, tensor in zip(masks.values(), normal, strict=True)]
-    for bits, ranks_per_node in select_rows([(2, 2), (1, 1), (4, 1), (8, 2)]):
+    for bits, ranks_per_node in select_rows([(2, 2), (1, 1), (0.3, 2), (4, 1), (8, 2)]):
         average = build_average(given, TreeState("ring", bits, ranks_per_node=ranks_per_node))
-        average(normal)
+        average(normal if bits >= 1 else given)
         found = average(given)
         moved = [name for (name, mask), result in zip(masks.items(), found, strict=True) if result[mask].any()]
         assert not moved, (bits, moved)
@@ -269,7 +280,7 @@ def check_an_embedding_has_gradients_in_the_rows_that_some_rank_has_used() -> No
 
 def check_types_of_gradients() -> None:
     roundings = {torch.bfloat16: 0.01, torch.float16: 1e-3, torch.float64: 0, torch.complex64: 0, torch.complex128: 0}
-    rows = product(((4, 2), (2, 1), (32, 1)), roundings.items())
+    rows = product(((4, 2), (2, 1), (0.3, 1), (32, 1)), roundings.items())
     for (bits, ranks_per_node), (dtype, rounding) in select_rows(rows, 3):
         with note(dtype, bits):
             given = draw(SHAPES, dtype=dtype)
@@ -291,7 +302,7 @@ def check_mixed_types_and_odd_shapes() -> None:
     shapes = ((), (0,), (1,), (3, 0), (0, 5), (1, 1), (1, 700), (2, 1, 129), (257,))
     given = [*draw(shapes), *draw([(30, 30), ()], 1, torch.bfloat16), *draw([(0,)], 2, torch.float16)]
     given += draw([(20, 20), ()], 3, torch.complex64)
-    rows = product(((2, 2), (2, 1), (8, 1), (32, 4)), ({}, {"bucket_cap_mb": 1e-6}))
+    rows = product(((2, 2), (2, 1), (0.3, 2), (0.3, 1), (8, 1), (32, 4)), ({}, {"bucket_cap_mb": 1e-6}))
     for (bits, ranks_per_node), options in select_rows(rows):
         with note(bits, ranks_per_node, options):
             average = build_average(given, TreeState("ring", bits, ranks_per_node=ranks_per_node), **options)

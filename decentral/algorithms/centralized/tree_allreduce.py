@@ -27,10 +27,9 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.ddp import DDP
+from decentral.compression.trees import plan
 from decentral.compression.trees.bit_choice import describe_setting, find_first_bits
-from decentral.compression.trees.block_codes import Bits, has_error_feedback
-from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
-from decentral.compression.trees.bucket_average import BucketAverage
+from decentral.compression.trees.block_codes import FEWEST_BITS, WholeBits
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
@@ -59,10 +58,10 @@ class TreeAllReduce(PlainStep):
     sums_along_trees: ClassVar[bool] = True
     limits: ClassVar[Limits] = DDP.limits
 
-    bits: Literal[Bits, "auto"] = 4
-    """Bits per gradient element. Below 4 bits, error feedback is used. 16 sends bfloat16, and 32 sends float32.
-    `auto` takes the bits that should reach a loss soonest: real ranks measure compute and network in their first steps,
-    and the simulator reads them from its clock."""
+    bits: Literal[WholeBits, "auto"] | Annotated[float, Field(ge=FEWEST_BITS, lt=1)] = 4
+    """Bits per gradient element. Below 4 bits, error feedback is used, and below 1 bit, low-rank factors are sent. 16
+    sends bfloat16, and 32 sends float32. `auto` takes the bits that should reach a loss soonest: real ranks measure
+    compute and network in their first steps, and the simulator reads them from its clock."""
     every: Annotated[int, Field(ge=1)] = 1
     """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
     `no_sync`."""
@@ -85,9 +84,9 @@ class TreeAllReduce(PlainStep):
         return self.routes or Routes.of_complete_graph(nodes)
 
     @property
-    def simulated_bits(self) -> int:
+    def simulated_bits(self) -> float:
         """The bits that the simulator sends."""
-        return int(self.simulated_choice[0] if self.simulated_choice else find_first_bits(self.bits))
+        return self.simulated_choice[0] if self.simulated_choice else find_first_bits(self.bits)
 
     def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
         return replace(self, max_grad_norm=data.max_grad_norm)
@@ -121,26 +120,25 @@ class TreeAllReduce(PlainStep):
         routes = self.get_routes(peer.nodes)
         matrices = tuple(Matrix.of_shape(block.shape) for block in layout)
         key = (matrices, peer.node, routes, gradient.device)
-        if key not in self._programs:
-            bucket = BucketRoutes(matrices, routes.packing, peer.node, self.simulated_bits)
-            self._programs[key] = BucketProgram(bucket, peer.nodes, gradient.device)
-        program = self._programs[key]
+        if key not in self._plans:
+            self._plans[key] = plan.BucketPlan(
+                matrices, routes.packing, peer.node, self.simulated_bits, peer.nodes, gradient.device
+            )
+        bucket = self._plans[key]
         memory = state.memory
         if self.simulated_choice and memory.chosen_bits != self.simulated_bits:
             peer.announce("gain", describe_setting(*self.simulated_choice, is_chosen=True))
         memory.use_bits(self.simulated_bits, is_chosen=bool(self.simulated_choice))
         values = gradient.float()
-        errors = values[:0]
-        if has_error_feedback(self.simulated_bits):
-            errors = memory.join_errors(range(len(layout)), [matrix.size for matrix in matrices], gradient.device)
         count = memory.begin_step(gradient.device)
         weights = [
-            Weights(number, 0, state.x.is_cpu, partial(state.x.narrow, 0, start, matrix.size))
-            for number, (start, matrix) in enumerate(zip(program.routes.starts, matrices, strict=False))
+            Weights(number, 0, state.x.is_cpu, partial(state.x.narrow, 0, block.start, matrix.size))
+            for number, (block, matrix) in enumerate(zip(layout, matrices, strict=True))
         ]
-        masks = self._find_masks(peer.node, memory)
-        average = BucketAverage(program, values, errors, memory.nonfinite, count, masks, weights)
-        await TreeHops(average.list_stages(), routes.packing, program.routes.sizes)
+        begin = bucket.prepare(range(len(layout)), weights, memory, count, self._find_masks(peer.node, memory))
+        average = begin(values, None)
+        sizes = tuple(size for each in bucket.routes for size in each.sizes)
+        await TreeHops(average.list_stages(), routes.packing, sizes)
         if average.mask_bytes:
             await TreeHops(average.list_mask_stages(), routes.packing, (average.mask_bytes,))
         gradient.copy_(values)
@@ -152,7 +150,7 @@ class TreeAllReduce(PlainStep):
         return self._masks[node][1]
 
     @cached_property
-    def _programs(self) -> dict[object, BucketProgram]:
+    def _plans(self) -> dict[object, plan.BucketPlan]:
         return {}
 
     @cached_property
@@ -160,6 +158,6 @@ class TreeAllReduce(PlainStep):
         return {}
 
 
-def count_bytes_sent(layout: Layout, packing: Packing, node: int, bits: int) -> int:
+def count_bytes_sent(layout: Layout, packing: Packing, node: int, bits: float) -> int:
     """Return the bytes that a node sends in one average of a model."""
-    return BucketRoutes([Matrix.of_shape(block.shape) for block in layout], packing, node, bits).bytes_sent
+    return plan.count_bytes_sent([Matrix.of_shape(block.shape) for block in layout], packing, node, bits)

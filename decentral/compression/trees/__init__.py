@@ -1,8 +1,11 @@
-"""The tree all-reduce: what a node does before and after each hop. Begin with `bucket.py`.
+"""The tree all-reduce: what a node does before and after each hop. Begin with `plan.py`.
 
-bucket         the stages in which a node averages a bucket of gradients
+plan           chooses the averages of a bucket by the bits
+bucket         the stages in which a node averages a vector of matrices
 bucket_average runs them in one step, and deals with accumulated gradients and masks
-stars          has them as collectives, for the complete graph
+factor_average the same below 1 bit, where two averages carry low-rank factors
+factors        the arithmetic of these factors
+stars          has the stages as collectives, for the complete graph
 header         how nodes agree on the step, on accumulation and on masks, along with the norms
 masks          finds the parameters whose scattered zeros must be kept
 bit_choice     predicts a step at any bits, and chooses them for `auto`

@@ -11,7 +11,9 @@ from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
-from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
+from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_factorized, is_rotated
+from decentral.compression.trees.factor_average import list_messages
+from decentral.compression.trees.factors import group_matrices
 from decentral.compression.trees.matrix import Matrix
 from decentral.topology.trees.packing import Packing
 
@@ -87,8 +89,10 @@ def look_up(bits: float) -> Candidate:
 
 def count_message_bytes(matrices: Sequence[Matrix], bits: float) -> int:
     """Return the bytes of all messages for some gradients, with their norms."""
-    code = TREE_CODES[int(bits)]
-    return sum(code.count_bytes(matrix.size) + matrix.norm_bytes * is_rotated(int(bits)) for matrix in matrices)
+    if is_factorized(bits):
+        averages = list_messages(matrices, *group_matrices(matrices, bits, is_batched=False))
+        return sum(count_message_bytes(each, FACTOR_BITS) for each in averages)
+    return sum(TREE_CODES[bits].count_bytes(matrix.size) + matrix.norm_bytes * is_rotated(bits) for matrix in matrices)
 
 
 def predict_wait_s(leads_s: Sequence[float], sizes: Sequence[float], links: TreeLinks, exchanges: int = 1) -> float:

@@ -9,7 +9,10 @@ from decentral.compression.codec import NO_KEY, Codec
 from decentral.compression.random_key import RandomKey
 from decentral.primitives.quantizer import BLOCK, Quantizer, cut_blocks, pack_short_scales, unpack_short_scales
 
-Bits = Literal[1, 2, 4, 8, 16, 32]
+WholeBits = Literal[1, 2, 4, 8, 16, 32]
+FEWEST_BITS = 0.1
+FACTOR_BITS = 4
+"""Of an element of a factor; see `factors.py`."""
 
 
 class UnbiasedLevels(Codec):
@@ -50,7 +53,7 @@ class Floats(Codec):
         return message.view(self.dtype)[:size].to(torch.float32, copy=True)
 
 
-TREE_CODES: dict[int, Codec] = {
+TREE_CODES: dict[float, Codec] = {
     1: UnbiasedLevels(1),
     2: UnbiasedLevels(2),
     4: UnbiasedLevels(4),
@@ -61,11 +64,21 @@ TREE_CODES: dict[int, Codec] = {
 """The codecs by their bits for each element."""
 
 
-def is_rotated(bits: int) -> bool:
+def has_code(bits: object) -> bool:
+    """Return whether gradients can be sent in so many bits an element."""
+    return isinstance(bits, int | float) and not isinstance(bits, bool) and (is_factorized(bits) or bits in TREE_CODES)
+
+
+def is_factorized(bits: float) -> bool:
+    """Return whether matrices are sent as low-rank factors in so many bits."""
+    return FEWEST_BITS <= bits < 1
+
+
+def is_rotated(bits: float) -> bool:
     """Return whether gradients are scaled by their norms and rotated before they are sent in so many bits."""
-    return TREE_CODES[bits].short_quantizer is not None
+    return is_factorized(bits) or TREE_CODES[bits].short_quantizer is not None
 
 
-def has_error_feedback(bits: int) -> bool:
-    """Return whether a node keeps the error of its messages in so many bits, and adds a part of it to later ones."""
+def has_error_feedback(bits: float) -> bool:
+    """Return whether a node keeps the error of its messages in so many bits, and adds it to later ones."""
     return bits < 4

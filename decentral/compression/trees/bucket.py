@@ -14,15 +14,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
+from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
 from decentral.compression.trees.header import count_header_bytes
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.stars import BlockStars, ByteStars, Combine
-from decentral.primitives.dispatch import can_run_kernels, runs_on_kernels
+from decentral.primitives.dispatch import can_run_kernels
 from decentral.primitives.hops import decode_pieces_, encode_pieces_
 from decentral.primitives.pieces import Operands, Piece, PieceTable, Slot
 from decentral.primitives.quantizer import BLOCK
-from decentral.primitives.warm_up import prepare_tree_loops
 from decentral.topology.trees.hops import (
     Chunk,
     Hop,
@@ -163,15 +162,6 @@ class BucketProgram:
         if self._has_own_collective:  # another shard may have no mask, and would not join the collective
             return ByteStars(routes.packing, routes.node, nbytes)
         return _ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes))
-
-
-def prepare_averages(bits: int, like: Tensor) -> None:
-    """Compile what averages gradients with the dtype and the device of `like`, before a step would wait for it."""
-    prepare_tree_loops(like)
-    if runs_on_kernels(like):
-        from decentral.primitives.kernels.hops import compile_hops
-
-        compile_hops(TREE_CODES[bits], has_error_feedback(bits), like.dtype, like.device)
 
 
 def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:

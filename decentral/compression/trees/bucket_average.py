@@ -5,7 +5,10 @@ backward passes would add up. So if all nodes have the same b, they average g - 
 only with the norms, which therefore fit |g - b| + |b| / 16, and so either vector.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate
 from typing import NamedTuple
 
 from torch import Tensor
@@ -14,8 +17,10 @@ from decentral.compression.trees.block_codes import is_rotated
 from decentral.compression.trees.bucket import BucketProgram
 from decentral.compression.trees.header import Header
 from decentral.compression.trees.masks import Masks, Weights, find_signature, pack_support, unpack_zeros
+from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import StepCount
 from decentral.primitives.norms import measure_norms_
+from decentral.primitives.pieces import Operands
 from decentral.topology.trees.hops import Stage
 
 ACCUMULATED_SHARE = 1 / 16
@@ -28,48 +33,65 @@ class Accumulated(NamedTuple):
     copies: int  # the ranks whose gradients have been added up in this one
 
 
-class BucketAverage:
+@dataclass(frozen=True)
+class Step:
+    """What a node knows of a bucket in one step, beside its gradient.
+
+    Attributes:
+        matrices, weights: of the bucket's parameters.
+        nonfinite: as in `Operands`.
+    """
+
+    matrices: Sequence[Matrix]
+    weights: Sequence[Weights]
+    masks: Masks
+    count: StepCount
+    nonfinite: Tensor
+
+
+class BucketAverage(ABC):
     """Replaces `gradient: (d,)` by the mean of all nodes. Run `list_stages`, and afterwards `list_mask_stages`.
 
     Args:
-        errors, nonfinite: as in `Operands`.
-        weights: of the bucket's parameters.
+        program, operands: of the first messages, whose norms have the header.
     """
 
     def __init__(
-        self,
-        program: BucketProgram,
-        gradient: Tensor,
-        errors: Tensor,
-        nonfinite: Tensor,
-        count: StepCount,
-        masks: Masks,
-        weights: Sequence[Weights],
-        accumulated: Accumulated | None = None,
+        self, program: BucketProgram, operands: Operands, step: Step, gradient: Tensor, accumulated: Accumulated | None
     ) -> None:
         self._program = program
+        self._operands = operands
+        self._step = step
         self._gradient = gradient
-        self._operands = program.allocate(gradient, errors, nonfinite, count.step)
-        self._count = count
-        self._masks = masks
-        self._weights = weights
         self._accumulated = accumulated
+        self._starts = [*accumulate((matrix.size for matrix in step.matrices), initial=0)]
         self._supports: dict[int, Tensor] = {}  # by index in the bucket, of parameters that are masked or may be
 
     def list_stages(self) -> list[Stage[Tensor]]:
         """Return the stages of the norms and of the messages."""
-        program = self._program
-        hop_stages = program.list_hop_stages(self._gradient, self._operands)
-        if not is_rotated(program.routes.bits):
-            return hop_stages
-        header = Header(self._operands.norms, len(self._weights))
+        if not is_rotated(self._program.routes.bits):
+            return self._list_message_stages()
+        header = Header(self._operands.norms, len(self._step.weights))
         return [
-            Stage(lambda: self._measure(header)),
-            *program.list_norm_stages(self._operands),
+            Stage(lambda: self._write_header(header)),
+            Stage(self._measure),
+            *self._program.list_norm_stages(self._operands),
             Stage(lambda: self._read_header(header)),
-            *hop_stages,
+            *self._list_message_stages(),
             Stage(self._add_accumulated),
         ]
+
+    @abstractmethod
+    def _measure(self) -> None:
+        """Write the norms of the first messages."""
+
+    @abstractmethod
+    def _list_message_stages(self) -> list[Stage[Tensor]]:
+        """Return the stages that make the gradient the mean, once the nodes have agreed on these norms."""
+
+    @abstractmethod
+    def _find_errors(self, index: int) -> Tensor | None:
+        """Return the errors `(size,)` of the parameter at an index of the bucket, if it has any."""
 
     def list_mask_stages(self) -> list[Stage[Tensor]]:
         """Return the stages that restore the zeros of masked parameters; none if the bucket has no such parameter."""
@@ -83,34 +105,29 @@ class BucketAverage:
         """The length of the vector that `list_mask_stages` sends along the trees."""
         return sum(map(len, self._supports.values()))
 
-    def _measure(self, header: Header) -> None:
-        """Write the header and the norms."""
-        header.begin(self._count.earlier)
+    def _write_header(self, header: Header) -> None:
+        header.begin(self._step.count.earlier)
         self._search_masks(header)
-        measured = self._gradient
         if self._accumulated is not None:
-            mean, copies = self._accumulated
-            mean.nan_to_num_(0.0, 0.0, 0.0)  # or a mean that the script has dropped since could spoil this one
-            header.claim_checksum(mean)
-            measured = measured.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
-        measure_norms_(measured, self._operands.norms, self._program.table)
+            # A mean that is not finite, and that the script has dropped since, would spoil this one.
+            header.claim_checksum(self._accumulated.mean.nan_to_num_(0.0, 0.0, 0.0))
 
     def _search_masks(self, header: Header) -> None:
-        for index, (weights, matrix) in enumerate(zip(self._weights, self._program.routes.matrices, strict=True)):
+        for index, (weights, matrix) in enumerate(zip(self._step.weights, self._step.matrices, strict=True)):
             signature = None
-            if self._masks.is_due(weights, matrix):
+            if self._step.masks.is_due(weights, matrix):
                 signature = find_signature(weights, self._cut(self._gradient, index).view(matrix))
             if signature is not None:
                 header.claim_signature(index, signature)
-            if signature is not None or weights.number in self._masks.sizes:
+            if signature is not None or weights.number in self._step.masks.sizes:
                 self._supports[index] = pack_support(self._cut(self._gradient, index))
 
     def _read_header(self, header: Header) -> None:
-        self._count.adopt(header.count)
+        self._step.count.adopt(header.count)
         for index, support in [*self._supports.items()]:
-            number = self._weights[index].number
-            if number in self._masks.sizes or header.has_common_signature(index):
-                self._masks.sizes[number] = len(support)
+            number = self._step.weights[index].number
+            if number in self._step.masks.sizes or header.has_common_signature(index):
+                self._step.masks.sizes[number] = len(support)
             else:
                 del self._supports[index]
         if self._accumulated is not None:
@@ -127,10 +144,36 @@ class BucketAverage:
             mean = self._cut(self._gradient, index)
             zeros = unpack_zeros(support, len(mean))
             mean.masked_fill_(zeros, 0.0)
-            if len(self._operands.errors):
-                self._cut(self._operands.errors, index).masked_fill_(zeros, 0.0)
+            if (errors := self._find_errors(index)) is not None:
+                errors.masked_fill_(zeros, 0.0)
 
     def _cut(self, vector: Tensor, index: int) -> Tensor:
         """Return the elements of the parameter at an index of the bucket."""
-        starts = self._program.routes.starts
-        return vector[starts[index] : starts[index + 1]]
+        return vector[self._starts[index] : self._starts[index + 1]]
+
+
+class DenseAverage(BucketAverage):
+    """Sends each element of the gradient, in 1 bit or more.
+
+    Args:
+        errors: as in `Operands`.
+    """
+
+    def __init__(
+        self, program: BucketProgram, errors: Tensor, step: Step, gradient: Tensor, accumulated: Accumulated | None
+    ) -> None:
+        operands = program.allocate(gradient, errors, step.nonfinite, step.count.step)
+        super().__init__(program, operands, step, gradient, accumulated)
+
+    def _measure(self) -> None:
+        measured = self._gradient
+        if self._accumulated is not None:
+            mean, copies = self._accumulated
+            measured = measured.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
+        measure_norms_(measured, self._operands.norms, self._program.table)
+
+    def _list_message_stages(self) -> list[Stage[Tensor]]:
+        return self._program.list_hop_stages(self._gradient, self._operands)
+
+    def _find_errors(self, index: int) -> Tensor | None:
+        return self._cut(self._operands.errors, index) if self._operands.has_feedback else None

@@ -9,7 +9,11 @@ import torch
 from torch import Tensor
 
 from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.matrix import Matrix
 from decentral.errors import ConfigError
+
+TRAILING_NUMBERS = 2
+"""Follow the right factor in a parameter's error below 1 bit."""
 
 
 def _create_flags() -> Tensor:
@@ -45,7 +49,8 @@ class TreeMemory:
 
     Attributes:
         step: averages of the whole gradient that have begun.
-        errors: by the number of a parameter, flat and in float32.
+        errors: by the number of a parameter, flat and in float32. Below 1 bit, what else a node keeps of a matrix
+            follows its error; see `factors.py`.
         nonfinite: as in `Operands`.
         lead: `(1,)` int32, by which the count that all nodes share is ahead of `step`. It is 0 unless they have loaded
             different states, and it is on the device, so that the host need not wait for it.
@@ -61,7 +66,7 @@ class TreeMemory:
     def use_bits(self, bits: float, *, is_chosen: bool) -> None:
         """Note the bits of the next step. A choice without error feedback drops the errors, which would grow stale."""
         self.chosen_bits = bits if is_chosen else None
-        if is_chosen and not has_error_feedback(int(bits)):
+        if is_chosen and not has_error_feedback(bits):
             self.errors.clear()
 
     def begin_step(self, device: torch.device) -> StepCount:
@@ -71,34 +76,37 @@ class TreeMemory:
         self.lead = self.lead.to(device, non_blocking=device.type != "cpu")
         return StepCount(self.step, self.lead)
 
-    def join_errors(self, numbers: Sequence[int], sizes: Sequence[int], device: torch.device) -> Tensor:
+    def join_errors(
+        self, numbers: Sequence[int], matrices: Sequence[Matrix], device: torch.device, rank: int = 0
+    ) -> Tensor:
         """Return the errors of some parameters as one vector on a device, of which `errors` has views from now on.
 
         They are copied only if they lie elsewhere: at first, after DDP has rebuilt its buckets, and after a load.
 
+        Args:
+            rank: of the factors, if the matrices are sent as such. An error that was kept for other bits loses its own.
+
         Raises:
             ConfigError: a loaded error has another size than its parameter.
         """
+        sizes = [matrix.size + (rank and rank * matrix.columns + TRAILING_NUMBERS) for matrix in matrices]
         parts = [self.errors[number] for number in numbers if number in self.errors]
         if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
             return parts[0].as_strided((sum(sizes),), (1,), 0)  # an empty part may have any offset
-        self._offload({part.untyped_storage().data_ptr() for part in parts})
+        self._offload({part.untyped_storage().data_ptr() for part in parts if not part.is_cpu})
         del parts
         joined = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
-        for number, view in zip(numbers, joined.split(list(sizes)), strict=True):  # type: ignore[no-untyped-call]
+        for number, matrix, view in zip(numbers, matrices, joined.split_with_sizes(sizes), strict=True):
             if (kept := self.errors.get(number)) is not None:
-                if len(kept) != len(view):
-                    raise ConfigError(
-                        f"found a saved error of {len(kept)} elements for a parameter of {len(view)}; load the state "
-                        "with the model and the ranks_per_node that saved it"
-                    )
-                view.copy_(kept)
+                _check_size(kept, matrix)
+                common = len(view) if len(kept) == len(view) else matrix.size
+                view[:common] = kept[:common]
             self.errors[number] = view
         return joined
 
     def _offload(self, storages: set[int]) -> None:
         """Move the errors in some storages to main memory, so that a GPU does not hold them beside their new places."""
-        for number, error in self.errors.items():
+        for number, error in self.errors.items() if storages else ():
             if error.untyped_storage().data_ptr() in storages:
                 self.errors[number] = error.cpu()
 
@@ -109,6 +117,15 @@ class TreeMemory:
             for error in errors.values():
                 error.zero_()
         return errors
+
+
+def _check_size(error: Tensor, matrix: Matrix) -> None:
+    factor = len(error) - matrix.size - TRAILING_NUMBERS
+    if len(error) != matrix.size and not (0 < factor < matrix.size and factor % matrix.columns == 0):
+        raise ConfigError(
+            f"found a saved error of {len(error)} elements for a parameter of {matrix.size}; load the state with the "
+            "model and the ranks_per_node that saved it"
+        )
 
 
 def _fill_one_storage(parts: Sequence[Tensor], sizes: Sequence[int], device: torch.device) -> bool:

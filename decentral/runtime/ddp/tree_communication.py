@@ -100,7 +100,7 @@ class TreeCommunication(DDPCommunication):
         bits = self.trees.meter.bits
         if bits not in self._average_bytes:
             place = self.trees.place
-            of_rank = count_bytes_sent(self._layout, place.packing, place.node, int(bits))
+            of_rank = count_bytes_sent(self._layout, place.packing, place.node, bits)
             self._average_bytes[bits] = of_rank * place.ranks_per_node if self._is_sharded else of_rank
         return self._average_bytes[bits]
 

@@ -11,11 +11,11 @@ from torch.futures import Future
 
 from decentral.compression.trees.bit_choice import BitSetting
 from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
-from decentral.compression.trees.bucket import BucketProgram, BucketRoutes, prepare_averages
 from decentral.compression.trees.bucket_average import Accumulated, BucketAverage
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix, flatten_as_in_bucket
 from decentral.compression.trees.memory import StepCount, TreeMemory
+from decentral.compression.trees.plan import BucketPlan, prepare_averages
 from decentral.errors import ConfigError
 from decentral.patches.ddp_internals import count_gradient_hooks
 from decentral.primitives.hops import mark_if_nonfinite_
@@ -62,7 +62,7 @@ class TreeAverage:
         self.meter = GainMeter(place, bits, lanes)
         self._terms = place.nodes * len(place.node_ranks)
         self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
-        self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
+        self._plans: dict[tuple[Matrix, ...], BucketPlan] = {}
         self._has_collective = lanes.has_collectives and place.packing.has_all_stars
         self._last_index = inf
         self._count: StepCount | None = None  # of the latest step
@@ -75,8 +75,8 @@ class TreeAverage:
                 prepare_averages(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
 
     @property
-    def _bits(self) -> int:
-        return int(self.meter.bits)
+    def _bits(self) -> float:
+        return self.meter.bits
 
     def number_parameters(self, parameters: Iterable[Tensor]) -> list[int]:
         """Return the numbers by which the errors of some parameters are kept; new parameters get the next ones."""
@@ -116,7 +116,7 @@ class TreeAverage:
         refuse_graph_capture()
         if self._count is None or self.begins_step(index):
             if self.meter.begin_step(memory):
-                self._programs.clear()
+                self._plans.clear()
             self._count = memory.begin_step(self.lanes.device)
         self._last_index = index
         if self._terms == 1:
@@ -175,12 +175,7 @@ class TreeAverage:
         """Return a function by which a lane begins the average of this rank's shard of a bucket."""
         node_ranks = self.place.node_ranks
         shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
-        program = self._find_program(shard)
         numbers = self.number_parameters(parameters)
-        errors = torch.empty(0, dtype=torch.float32, device=self.lanes.device)
-        if has_error_feedback(self._bits):
-            errors = memory.join_errors(numbers, [matrix.size for matrix in shard], self.lanes.device)
-        nonfinite = memory.nonfinite
         weights: list[Weights] = []
         means: list[Tensor | None] = []
         if is_rotated(self._bits):
@@ -188,12 +183,13 @@ class TreeAverage:
             for number, parameter, matrix in zip(numbers, parameters, matrices, strict=True):
                 read = partial(self._cut_own, parameter, parameter, matrix)
                 weights.append(Weights(number, count_gradient_hooks(parameter), parameter.is_cpu, read))
+        begin = self._find_plan(shard).prepare(numbers, weights, memory, count, self.masks)
 
         def prepare(own: Tensor) -> BucketAverage:
             accumulated = None
             if any(mean is not None for mean in means):
                 accumulated = Accumulated(self._join_means(means, parameters, matrices, own), len(node_ranks))
-            return BucketAverage(program, own, errors, nonfinite, count, self.masks, weights, accumulated)
+            return begin(own, accumulated)
 
         return prepare
 
@@ -226,18 +222,20 @@ class TreeAverage:
         if has_error_feedback(self._bits):
             mark_if_nonfinite_(nonfinite, step, mean.to(nonfinite.device))
 
-    def _find_program(self, matrices: tuple[Matrix, ...]) -> BucketProgram:
-        if matrices not in self._programs:
+    def _find_plan(self, matrices: tuple[Matrix, ...]) -> BucketPlan:
+        if matrices not in self._plans:
             place = self.place
-            routes = BucketRoutes(matrices, place.packing, place.node, self._bits)
-            self._programs[matrices] = BucketProgram(
-                routes,
+            self._plans[matrices] = BucketPlan(
+                matrices,
+                place.packing,
+                place.node,
+                self._bits,
                 self._terms,
                 self.lanes.device,
                 has_collective=self._has_collective,
                 shares_collective=place.ranks_per_node > 1,
             )
-        return self._programs[matrices]
+        return self._plans[matrices]
 
     def _address_stages(self, stages: list[Stage[Tensor]]) -> list[Stage[Tensor]]:
         """Return stages with ranks in place of nodes."""

@@ -51,7 +51,7 @@ class HookMemory:
             own = (_IN_ORDER_OF_BUCKETS, _copy_errors(self._unassigned))
         errors: Any = dict(self._loaded) or {f"rank_{self._rank or 0}": own}
         key = f"errors.{next(iter(errors))}"
-        if bits != AUTO and not has_error_feedback(int(bits)):
+        if bits != AUTO and not has_error_feedback(bits):
             errors = []
             key = "errors"
         keys = list_keys_being_loaded()

@@ -92,12 +92,13 @@ def test_max_grad_norm_clips_the_mean_as_under_ddp(tmp_path: Path) -> None:
         (2, "ring", "auto"),
         (4, "complete", "gloo"),
         (1, "star", "tcp"),
+        (0.5, "ring", "gloo"),
         (16, "ring", "shared-memory"),
         (8, "star", "emulated"),
     ],
 )
 def test_real_ranks_have_the_simulators_bits_also_after_a_resume(
-    bits: int, topology: str, transport: str, tmp_path: Path
+    bits: float, topology: str, transport: str, tmp_path: Path
 ) -> None:
     """Real ranks have several buckets, which DDP rebuilds. The checkpoint falls between the minibatches of a step."""
     experiment = EXPERIMENT | {
@@ -133,8 +134,9 @@ def test_masked_weights_stay_zero(is_real: bool, tmp_path: Path) -> None:
         assert real.evaluations[-1].bytes_sent == simulated.evaluations[-1].bytes_sent
 
 
-def test_explain_predicts_the_bytes(tmp_path: Path) -> None:
-    settings = {"algorithm": trees(4, every=2), "topology": PATH}
+@pytest.mark.parametrize("bits", [4, 0.5])
+def test_explain_predicts_the_bytes(bits: float, tmp_path: Path) -> None:
+    settings = {"algorithm": trees(bits, every=2), "topology": PATH}
     prepared = prepare_main_method(load(EXPERIMENT | settings).experiment)
     predicted = [6 * bytes_per_round(prepared, node) for node in range(4)]
     assert np.mean(predicted) == pytest.approx(
