@@ -22,6 +22,7 @@ from decentral.integrations.mistakes import entry_point
 from decentral.integrations.unused_hook import UnusedHookWatch
 from decentral.patches.ddp_internals import divides_by_active_ranks, find_owning_ddp, has_joined
 from decentral.patches.lazy_dynamo import exclude_from_compilation
+from decentral.patches.replaced_print import load_numba_despite_print
 from decentral.runtime.trees.agreement import agree_on_packing, check_same_settings
 from decentral.runtime.trees.average import TreeAverage, refuse_graph_capture
 from decentral.runtime.trees.group_lanes import find_message_device, open_group_lanes
@@ -196,6 +197,7 @@ class TreeState:
 
     def _connect(self, device: torch.device) -> TreeAverage:
         """Agree with the other ranks on the trees, and open the lanes to the neighbors."""
+        load_numba_despite_print()
         group: Any = self.process_group or dist.group.WORLD
         routes, ranks_per_node = self._nodes or self._read_nodes()
         message_device = find_message_device(group, device)

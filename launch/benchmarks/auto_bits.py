@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 import decentral
 from decentral.compression.trees.bit_choice import CANDIDATES
 from decentral.experiment.benchmarks.cluster import LAYERS, SleepingLayers, build_sgd
+from decentral.primitives.warm_up import load_tree_loops
 from decentral.runtime.trees.meter import TIMED_STEPS, WARM_UP_STEPS
 
 FIRST_REVIEW = WARM_UP_STEPS + TIMED_STEPS + 1
@@ -56,6 +57,7 @@ def main() -> None:
     parser.add_argument("--buckets", type=int, default=LAYERS)
     parser.add_argument("--steps", type=int, default=6)
     options = parser.parse_args()
+    load_tree_loops()  # or their definitions would stand in while numba compiles
     dist.init_process_group("gloo")
     plain_s = time_step_s(options, None, noop_hook, WARM_UP_STEPS)
     state = decentral.TreeState(bits="auto")

@@ -60,11 +60,12 @@ class Loader:
         return self._is_loaded
 
     def _read_cache(self) -> None:
-        from numba.core import event
+        # The package first: while another lane imports it, importing a part would find that part half done.
+        event = import_module("numba").core.event
 
         thread = get_ident()
 
-        class Refusal(event.Listener):  # type: ignore[misc]
+        class Refusal(event.Listener):  # type: ignore[misc, name-defined]
             def on_start(self, _: object) -> None:
                 if get_ident() == thread:
                     raise _NotCachedError
