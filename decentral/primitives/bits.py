@@ -1,5 +1,6 @@
 """Packs integers of any width without gaps: lowest bits first, and the last byte filled with zeros."""
 
+from functools import cache
 from math import gcd
 
 import torch
@@ -7,6 +8,9 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from decentral.primitives.dispatch import primitive
+
+_WORDS = {1: torch.int64, 2: torch.int32, 4: torch.int16}
+"""By the bits of a code, the integers that have a byte for each code of a packed byte."""
 
 
 def count_packed_bytes(size: int, bits: int) -> int:
@@ -24,13 +28,29 @@ def choose_code_dtype(bits: int) -> torch.dtype:
 @primitive(loop=True)
 def pack_bits(codes: Tensor, bits: int) -> Tensor:
     """Pack the lowest `bits` bits, up to 32, of each of `codes: (n,)`, which are integers or bool; return uint8."""
-    return _regroup(codes.to(choose_code_dtype(bits)), bits, 8)
+    if bits not in _WORDS:
+        return _regroup(codes.to(choose_code_dtype(bits)), bits, 8)
+    digits = codes.view(torch.uint8) if codes.dtype == torch.bool else codes.to(torch.uint8) & ((1 << bits) - 1)
+    count = 8 // bits
+    words = pad(digits, (0, -len(digits) % count)).view(_WORDS[bits])
+    top = 8 * (count - 1)
+    # The product has all of a word's codes in its highest byte. torch is slow along a short dimension.
+    return ((words * sum(1 << top - k * (8 - bits) for k in range(count))) >> top).to(torch.uint8)
 
 
 @primitive(loop=True)
 def unpack_bits(packed: Tensor, bits: int, size: int) -> Tensor:
     """Return the `size` integers that `pack_bits` has packed. None is negative; see `choose_code_dtype`."""
-    return _regroup(packed[: count_packed_bytes(size, bits)], 8, bits)[:size]
+    packed = packed[: count_packed_bytes(size, bits)]
+    if bits in _WORDS and packed.is_cpu:
+        return _tabulate_bytes(bits).index_select(0, packed.int()).view(torch.uint8)[:size]
+    return _regroup(packed, 8, bits)[:size]
+
+
+@cache
+def _tabulate_bytes(bits: int) -> Tensor:
+    """Return for each of the 256 bytes a word whose bytes are its codes."""
+    return _regroup(torch.arange(256, dtype=torch.uint8, device="cpu"), 8, bits).view(_WORDS[bits])
 
 
 def _regroup(words: Tensor, old_bits: int, new_bits: int) -> Tensor:

@@ -7,6 +7,7 @@ nodes and devices, new in each step, and independent of how parameters are group
 import torch
 from torch import Tensor
 
+from decentral.primitives.bits import unpack_bits
 from decentral.primitives.quantizer import BLOCK
 from decentral.primitives.random_words import draw_words
 
@@ -20,9 +21,8 @@ def draw_signs(step: int | Tensor, size: int, first_block: int, blocks: int, dev
     words_per_block = BLOCK // SIGNS_PER_WORD
     seed = draw_words(torch.as_tensor(step * STEP_STRIDE, device=device), size)
     offsets = torch.arange(first_block * words_per_block, (first_block + blocks) * words_per_block, device=device)
-    words = draw_words(offsets, seed)
-    bits = (words[:, None] >> torch.arange(SIGNS_PER_WORD, device=device)) & 1
-    return (1 - 2 * bits).view(-1).float()
+    bits = unpack_bits.definition(draw_words(offsets, seed).int().view(torch.uint8), 1, blocks * BLOCK)
+    return bits.float().mul_(-2).add_(1)
 
 
 def rotate(values: Tensor, signs: Tensor) -> Tensor:

@@ -16,11 +16,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
 
-import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from decentral.compression.trees.matrix import Matrix
+from decentral.primitives.bits import pack_bits, unpack_bits
 
 LEAST_SHARE = 1 / 128
 """Of a parameter's elements; fewer scattered zeros are taken for chance."""
@@ -28,10 +27,6 @@ SAMPLED_WEIGHTS = 256
 _DECLARED = 0
 """The signature of a mask that a hook or the weights give away."""
 _SIGNATURES = 1 << 15
-_GATHERING = 0x0102040810204080
-"""Multiplied by it, eight bytes of 0 or 1 have their bits in the highest byte."""
-_SPREADING = 0x0101010101010101
-_OWN_BITS = 0x8040201008040201 - (1 << 64)
 
 
 class Weights(NamedTuple):
@@ -87,14 +82,12 @@ def find_signature(weights: Weights, gradient: Tensor) -> int | None:
 
 def pack_support(values: Tensor) -> Tensor:
     """Return one bit for each of `values: (size,)`, which is set unless the value is zero, as uint8."""
-    words = pad(values.bool(), (0, -len(values) % 8)).view(torch.int64)
-    return ((words * _GATHERING) >> 56).to(torch.uint8)
+    return pack_bits.definition(values.bool(), 1)  # the loop would make a step wait for numba
 
 
 def unpack_zeros(support: Tensor, size: int) -> Tensor:
     """Return `(size,)` bool, which is True where `pack_support` has found a zero."""
-    words = support.long().mul_(_SPREADING).bitwise_and_(_OWN_BITS)
-    return words.view(torch.uint8)[:size].logical_not()
+    return unpack_bits.definition(support, 1, size).logical_not()
 
 
 def _has_scattered_zeros(is_nonzero: Tensor) -> bool:
