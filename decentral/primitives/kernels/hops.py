@@ -115,8 +115,7 @@ def _encode_levels(
     BITS: tl.constexpr,
     HAS_FEEDBACK: tl.constexpr,
 ) -> None:
-    piece, skipped, count = _find_blocks(table, low, high)
-    at, inside = _locate_elements(piece, skipped, count)
+    piece, skipped, count, at, inside = _find_blocks(table, low, high)
     scales, signs = _find_factors(piece, skipped, inside, norms)
     values = load_floats(gradient + at, inside)
     if HAS_FEEDBACK:
@@ -147,8 +146,7 @@ def _decode_levels(
     BITS: tl.constexpr,
     HAS_FEEDBACK: tl.constexpr,
 ) -> None:
-    piece, skipped, count = _find_blocks(table, low, high)
-    at, inside = _locate_elements(piece, skipped, count)
+    piece, skipped, count, at, inside = _find_blocks(table, low, high)
     scales, signs = _find_factors(piece, skipped, inside, norms)
     values = read_message(messages, tl.load(piece + MESSAGE) + skipped, count, BITS)
     if HAS_FEEDBACK:
@@ -166,8 +164,7 @@ def _encode_floats(
     factor: tl.tensor,
     BITS: tl.constexpr,
 ) -> None:
-    piece, skipped, count = _find_blocks(table, low, high)
-    at, inside = _locate_elements(piece, skipped, count)
+    piece, skipped, count, at, inside = _find_blocks(table, low, high)
     total = _add_children(load_floats(gradient + at, inside) * factor, messages, piece, skipped, count, BITS)
     message = locate_floats(messages, tl.load(piece + MESSAGE) + skipped)
     store_floats(message, total, list_offsets() < count * BLOCK)
@@ -177,26 +174,23 @@ def _encode_floats(
 def _decode_floats(
     table: tl.tensor, low: tl.tensor, high: tl.tensor, gradient: tl.tensor, messages: tl.tensor, BITS: tl.constexpr
 ) -> None:
-    piece, skipped, count = _find_blocks(table, low, high)
-    at, inside = _locate_elements(piece, skipped, count)
+    piece, skipped, count, at, inside = _find_blocks(table, low, high)
     store_floats(gradient + at, read_message(messages, tl.load(piece + MESSAGE) + skipped, count, BITS), inside)
 
 
 @kernel
 def _find_blocks(table: tl.tensor, low: tl.tensor, high: tl.tensor) -> tl.tuple:
-    """Return the fields of this program's piece, the blocks of it that earlier programs take, and this one's count."""
+    """Return the fields of this program's piece, the blocks of it that earlier programs take, and this one's count.
+
+    Then follow the positions of its elements in the bucket, and whether each is one of the piece.
+    """
     piece, index = find_task(table, low, high, FIELDS)
     skipped = index * BLOCKS
-    return piece, skipped, tl.minimum(tl.load(piece + COUNT) - skipped, BLOCKS).to(tl.int32)
-
-
-@kernel
-def _locate_elements(piece: tl.tensor, skipped: tl.tensor, count: tl.tensor) -> tl.tuple:
-    """Return the positions of a program's elements in the bucket, and whether each is one of its piece."""
+    count = tl.minimum(tl.load(piece + COUNT) - skipped, BLOCKS).to(tl.int32)
     start, rows, columns, _ = load_slot(piece)
     first = (tl.load(piece + FIRST) + skipped) * BLOCK
     length = tl.minimum(rows * columns - first, count * BLOCK).to(tl.int32)
-    return start + first + list_offsets(), list_offsets() < length
+    return piece, skipped, count, start + first + list_offsets(), list_offsets() < length
 
 
 @kernel

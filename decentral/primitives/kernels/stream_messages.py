@@ -34,59 +34,38 @@ def write_blocks(
 
 
 @kernel
-def add_decoded(
+def add_messages(
     total: tl.tensor,
+    minuend: tl.tensor,
     messages: tl.tensor,
     count: tl.tensor,
     factor: tl.tensor,
     first: tl.tensor,
     size: tl.tensor,
+    IS_DIFFERENCE: tl.constexpr,
     BITS: tl.constexpr,
     N: tl.constexpr,
 ) -> tl.tensor:
-    """Add `factor * decoded` to `total: (N,)` for each of `count` messages, which follow each other; return the sum."""
+    """Add `factor * decoded` to `total: (N,)` for each of `count` messages, which follow each other; return the sum.
+
+    Under IS_DIFFERENCE, add `factor * (minuend - decoded)`, as `add_differences_` in `sweep.py` does.
+    """
+    if IS_DIFFERENCE:
+        minuends, minuend_scales = _read_blocks(minuend.to(tl.pointer_type(tl.int16)), first, size, BITS, N)
     words = messages.to(tl.pointer_type(tl.int16))
     sums = _split_groups(total, N)
     while count > 0:
-        values, _ = _read_blocks(words, first, size, BITS, N)
+        values, scales = _read_blocks(words, first, size, BITS, N)
         added = ()
         for place in tl.static_range(GROUP):
-            added += (sums[place] + values[place] * factor,)  # type: ignore[assignment]
-        sums = added
-        words += _count_words(size, BITS)
-        count -= 1
-    return _join_groups(sums, N)
-
-
-@kernel
-def add_differences(
-    total: tl.tensor,
-    message: tl.tensor,
-    subtracted: tl.tensor,
-    count: tl.tensor,
-    factor: tl.tensor,
-    first: tl.tensor,
-    size: tl.tensor,
-    BITS: tl.constexpr,
-    N: tl.constexpr,
-) -> tl.tensor:
-    """Add `factor * (message - other)` to `total: (N,)` for each of the `count` others in `subtracted`; return the sum.
-
-    The arithmetic is that of `add_differences_` in `sweep.py`.
-    """
-    values, scales = _read_blocks(message.to(tl.pointer_type(tl.int16)), first, size, BITS, N)
-    words = subtracted.to(tl.pointer_type(tl.int16))
-    sums = _split_groups(total, N)
-    while count > 0:
-        others, other_scales = _read_blocks(words, first, size, BITS, N)
-        added = ()
-        for place in tl.static_range(GROUP):
-            if BITS == 16:
-                difference = values[place] - others[place]
-                is_rounding = tl.abs(difference) <= (scales + other_scales) * 2.0
+            if not IS_DIFFERENCE:
+                result = sums[place] + values[place] * factor
+            elif BITS == 16:
+                difference = minuends[place] - values[place]
+                is_rounding = tl.abs(difference) <= (minuend_scales + scales) * 2.0
                 result = sums[place] + tl.where(is_rounding, 0.0, difference) * factor
             else:
-                result = sums[place] + values[place] * factor - others[place] * factor
+                result = sums[place] + minuends[place] * factor - values[place] * factor
             added += (result,)  # type: ignore[assignment]
         sums = added
         words += _count_words(size, BITS)

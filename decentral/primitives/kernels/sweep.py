@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decentral.primitives.kernels.launch import kernel, launch, request_kernel, tl
-from decentral.primitives.kernels.stream_messages import add_decoded, add_differences, write_blocks
+from decentral.primitives.kernels.stream_messages import add_messages, write_blocks
 from decentral.primitives.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.primitives.quantizer import Code
 from decentral.primitives.sweep import Operands, Outline, build_outline
@@ -171,10 +171,13 @@ def _sweep(
         elif NAMES[i] == "encode":
             write_blocks(runs[STARTS[i]], target - source, first, size, BITS[i], N)
         elif NAMES[i] == "add_decoded_":
-            target = add_decoded(target, runs[STARTS[i]], counts[STARTS[i]], factors[i], first, size, BITS[i], N)
+            target = add_messages(
+                target, None, runs[STARTS[i]], counts[STARTS[i]], factors[i], first, size, False, BITS[i], N
+            )
         elif NAMES[i] == "add_differences_":
-            target = add_differences(
-                target, runs[STARTS[i]], runs[STARTS[i] + 1], counts[STARTS[i] + 1], factors[i], first, size, BITS[i], N
+            minuend = runs[STARTS[i]]
+            target = add_messages(
+                target, minuend, runs[STARTS[i] + 1], counts[STARTS[i] + 1], factors[i], first, size, True, BITS[i], N
             )
         else:
             tl.static_assert(NAMES[i] == "copy_" or NAMES[i] == "zero_")
