@@ -35,6 +35,10 @@ class Format(NamedTuple):
     def highest_exponent(self) -> int:
         return (1 << self.exponent_bits) - 2
 
+    @property
+    def magnitude_mask(self) -> int:
+        return (1 << self.exponent_bits + self.significand_bits) - 1
+
 
 _FORMATS = {torch.float32: Format(8, 23, torch.uint8), torch.float64: Format(11, 52, torch.int16)}
 
@@ -64,16 +68,20 @@ class Natural(InPlaceCompressor):
         drawn_bits = min(form.significand_bits, 32)
         parts = self._parse(out, key)
         counts = []
-        for part, scratch in split_range(source.x, self.space.size):
+        ranges = [*split_range(source.x, self.space.size)]
+        noise = torch.empty_like(view_as_integers(ranges[0][1]))
+        for part, scratch in ranges:
             values = source.load_part(part, scratch)
             pack_signs_(cut(parts.signs, _to_bytes(part)), values)
-            bits = view_as_integers(torch.abs(values, out=scratch))
-            counts.append(count_outside(bits, 0, form.highest_exponent << form.significand_bits))
-            noise = draw_bits_(torch.empty_like(bits), drawn_bits, key.node_stream, part.start)
-            bits.add_(noise, alpha=1 << (form.significand_bits - drawn_bits))
-            cut(parts.exponents, part).copy_(bits.bitwise_right_shift_(form.significand_bits))
+            bits = view_as_integers(values)
+            counts.append(count_outside(bits, 0, form.highest_exponent << form.significand_bits, form.magnitude_mask))
+            rounded = draw_bits_(cut(noise, slice(0, part.stop - part.start)), drawn_bits, key.node_stream, part.start)
+            torch.add(bits, rounded, alpha=1 << (form.significand_bits - drawn_bits), out=rounded)
+            exponents = cut(parts.exponents, part).copy_(rounded.bitwise_right_shift_(form.significand_bits))
+            if form.exponent_bits > 8:  # a byte has had no room for the sign
+                exponents &= (1 << form.exponent_bits) - 1
             if source.sink is not None:
-                self._put_part(bits, parts, part, source.sink)
+                source.sink.put_(rounded.bitwise_left_shift_(form.significand_bits).view(values.dtype), part)
         return [reduce(torch.add, counts)]
 
     def _parse(self, message: Tensor, key: RandomKey) -> Parts:  # noqa: ARG002
@@ -87,12 +95,9 @@ class Natural(InPlaceCompressor):
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         for part, scratch in split_range(parts.signs.new_empty(0, dtype=self.space.dtype), self.space.size):
-            self._put_part(view_as_integers(scratch).copy_(cut(parts.exponents, part)), parts, part, sink)
-
-    def _put_part(self, exponents: Tensor, parts: Parts, part: slice, sink: Sink) -> None:
-        """Decode a part from its exponents, as integers of the vector's width, which are overwritten."""
-        powers = exponents.bitwise_left_shift_(_FORMATS[self.space.dtype].significand_bits).view(self.space.dtype)
-        add_signed_(cut(sink.target, part), sink.weight, cut(parts.signs, _to_bytes(part)).unsqueeze(0), powers)
+            exponents = view_as_integers(scratch).copy_(cut(parts.exponents, part))
+            exponents.bitwise_left_shift_(_FORMATS[self.space.dtype].significand_bits)
+            add_signed_(cut(sink.target, part), sink.weight, cut(parts.signs, _to_bytes(part)).unsqueeze(0), scratch)
 
 
 def _to_bytes(part: slice) -> slice:

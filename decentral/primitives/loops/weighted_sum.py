@@ -114,7 +114,10 @@ def _sum_addressed(out: Any, weights: Any, addresses: Any) -> None:
     """Compute `sum_into` of the vectors at `addresses: (k,)` uintp, with the result of `_round_weights`."""
     count = addresses.size
     total = np.empty(min(CHUNK, out.size), out.dtype)
-    is_in_place = out.ctypes.data in addresses
+    own = -1  # the first of the vectors that is `out`
+    for k in range(count - 1, -1, -1):
+        if addresses[k] == out.ctypes.data:
+            own = k
     s = weights[0]
     zero = out.dtype.type(0)
     for start in range(0, out.size, CHUNK):
@@ -126,19 +129,24 @@ def _sum_addressed(out: Any, weights: Any, addresses: Any) -> None:
             c = _view(addresses[k + 1 if k + 1 < count else 0], out, start, size)
             v = weights[k] if k < count else zero
             w = weights[k + 1] if k + 1 < count else zero
-            if count <= 3 and not is_in_place:  # a loop that writes what it reads by another name is not vectorized
+            if count <= 3 and own < 0:  # a loop that writes what it reads by another name is not vectorized
                 for i in range(size):
                     final[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
+            elif count <= 3 and own > 0:
+                if own == 2:
+                    c, v, w = b, w, v
+                for i in range(size):
+                    final[i] = s * a[i] - (v * (a[i] - final[i]) + w * (a[i] - c[i]))
             elif k == 1:
                 for i in range(size):
                     total[i] = v * (a[i] - b[i]) + w * (a[i] - c[i])
             else:
                 for i in range(size):
                     total[i] = (total[i] + v * (a[i] - b[i])) + w * (a[i] - c[i])
-        if addresses[0] == out.ctypes.data:
+        if own == 0:
             for i in range(size):
                 final[i] = s * final[i] - total[i]
-        elif count > 3 or is_in_place:
+        elif count > 3:
             for i in range(size):
                 final[i] = s * a[i] - total[i]
 
