@@ -31,6 +31,8 @@ from decentral.primitives.quantizer import BLOCK
 
 f32 = np.float32
 uint = np.uintp
+SPEED = 4
+"""Of the definitions, as a multiple of that of a sweep."""
 _PIECE = np.dtype([(name, np.int64) for name in Piece._fields])
 
 
@@ -38,8 +40,8 @@ def call_loops(stored: str) -> None:
     """Make numba load the loops for gradients of a NumPy type."""
     pieces = np.zeros(0, _PIECE)
     gradient, errors, words = np.zeros(0, stored), np.zeros(0, f32), np.zeros(0, np.uint16)
-    for loop in (_encode_levels, _decode_levels):
-        loop(pieces, create_tile(), gradient, np.zeros(4, np.uint8), words, errors, np.zeros(2, np.int32), 1, 1, 1)
+    norms, nonfinite = np.zeros(4, np.uint8), np.zeros(2, np.int32)
+    _run_levels(pieces, create_tile(), gradient, norms, words, errors, nonfinite, 1, 1, 1, False)
     _encode_floats(pieces, gradient, words, 1, 16)
     _decode_floats(pieces, gradient, words, 16)
 
@@ -52,7 +54,7 @@ def encode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable, firs
     if not _can_run(gradient, operands, table, len(pieces)):
         return NotImplemented  # type: ignore[no-any-return]
     if table.is_rotated:
-        return _encode_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits)
+        return _run_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits, False)
     return _encode_floats(pieces, view_stored(gradient), _view_words(operands), table.nodes, table.bits)
 
 
@@ -61,7 +63,7 @@ def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> N
     if not _can_run(gradient, operands, table, len(pieces)):
         return NotImplemented  # type: ignore[no-any-return]
     if table.is_rotated:
-        _decode_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits)
+        _run_levels(pieces, *_view_arrays(gradient, operands), operands.step, table.nodes, table.bits, True)
     else:
         _decode_floats(pieces, view_stored(gradient), _view_words(operands), table.bits)
     return torch.autograd.graph.increment_version(gradient)  # torch has not seen the writes
@@ -70,7 +72,7 @@ def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> N
 def _can_run(gradient: Tensor, operands: Operands, table: PieceTable, pieces: int) -> bool:
     if not is_flat(gradient, table) or (operands.has_feedback and not is_flat(operands.errors, table)):
         return False
-    return LOADERS[gradient.dtype].is_ready(table.size * pieces // max(len(table.pieces), 1), pieces)
+    return LOADERS[gradient.dtype].is_ready(table.size * pieces // max(len(table.pieces), 1) // SPEED, pieces)
 
 
 def _view_words(operands: Operands) -> Any:
@@ -83,7 +85,7 @@ def _view_arrays(gradient: Tensor, operands: Operands) -> tuple[Any, Any, Any, A
 
 
 @jit
-def _encode_levels(
+def _run_levels(
     pieces: Any,
     tiles: Any,
     gradient: Any,
@@ -94,13 +96,27 @@ def _encode_levels(
     step: Any,
     nodes: Any,
     bits: Any,
+    is_decoding: Any,
 ) -> None:
     tile = tiles[0]
+    share = f32(1 / (BLOCK * nodes))
     are_errors_valid = nonfinite[(step - 1) & 1] != step - 1
     shared_step = norms[:4].view(np.int32)[0] + 1
+    words = view_address(messages.ctypes.data, messages.size, messages)  # numba counts no references to this array
     for piece in pieces:
         for skipped in range(0, piece.blocks, BLOCKS):
-            blocks, start, count = _begin_tile(tile, norms, piece, skipped, shared_step)
+            blocks, start, count = _locate_tile(piece, skipped)
+            write_scales(tile.factors, norms, piece.norms, piece.rows, piece.columns, start - piece.start, count)
+            draw_signs(tile, shared_step, piece.rows * piece.columns, piece.first, skipped)
+            if is_decoding:
+                _read_codes(tile, words, piece.message + skipped, blocks, bits)
+                for block in range(blocks if errors.size else 0):
+                    if not tile.scales[block] < np.inf:
+                        nonfinite[step & 1] = step
+                _rotate_codes_back(tile, bits)
+                for i in range(count):
+                    store_float(gradient, start + i, tile.others[i] * share * tile.factors[i])
+                continue
             if errors.size:
                 _feed_back(tile, gradient, errors, start, count, f32(nodes), are_errors_valid)
             else:
@@ -110,42 +126,14 @@ def _encode_levels(
                 tile.others[uint(i)] = 0
             rotate(tile)
             for child in range(piece.children):
-                _read_codes(tile, messages, piece.inbox + child * piece.stride + skipped, blocks, bits)
+                _read_codes(tile, words, piece.inbox + child * piece.stride + skipped, blocks, bits)
                 _add_decoded(tile, bits)
             fit_unbiased(tile, bits)
-            _write_codes(tile, messages, piece.message + skipped, blocks, bits)
+            _write_codes(tile, words, piece.message + skipped, blocks, bits)
             if errors.size:
                 _rotate_error_back(tile, bits)
                 for i in range(count):
                     errors[uint(start + i)] += tile.others[i] * f32(1 / BLOCK) * tile.factors[i]
-
-
-@jit
-def _decode_levels(
-    pieces: Any,
-    tiles: Any,
-    gradient: Any,
-    norms: Any,
-    messages: Any,
-    errors: Any,
-    nonfinite: Any,
-    step: Any,
-    nodes: Any,
-    bits: Any,
-) -> None:
-    tile = tiles[0]
-    share = f32(1 / (BLOCK * nodes))
-    shared_step = norms[:4].view(np.int32)[0] + 1
-    for piece in pieces:
-        for skipped in range(0, piece.blocks, BLOCKS):
-            blocks, start, count = _begin_tile(tile, norms, piece, skipped, shared_step)
-            _read_codes(tile, messages, piece.message + skipped, blocks, bits)
-            for block in range(blocks if errors.size else 0):
-                if not tile.scales[block] < np.inf:
-                    nonfinite[step & 1] = step
-            _rotate_codes_back(tile, bits)
-            for i in range(count):
-                store_float(gradient, start + i, tile.others[i] * share * tile.factors[i])
 
 
 @jit
@@ -193,15 +181,6 @@ def _locate_tile(piece: Any, skipped: Any) -> Any:
     blocks = min(BLOCKS, piece.blocks - skipped)
     first = (piece.first + skipped) * BLOCK
     return blocks, piece.start + first, min(blocks * BLOCK, piece.rows * piece.columns - first)
-
-
-@tile_step
-def _begin_tile(tile: Any, norms: Any, piece: Any, skipped: Any, step: Any) -> Any:
-    """Write the signs of a tile, and the scales of its elements as its `factors`; return `_locate_tile`."""
-    blocks, start, count = _locate_tile(piece, skipped)
-    write_scales(tile.factors, norms, piece.norms, piece.rows, piece.columns, start - piece.start, count)
-    draw_signs(tile, step, piece.rows * piece.columns, piece.first, skipped)
-    return blocks, start, count
 
 
 @subroutine
@@ -258,22 +237,30 @@ def _read_codes(tile: Any, messages: Any, first: Any, blocks: Any, bits: Any) ->
     """Read the codes and scales of some blocks of the messages."""
     for block in range(blocks):
         words, scale_index = _view_block(tile, messages, first + block, bits)
-        for i in range(8):
-            if i < bits:
-                tile.packed_words[uint(block * bits + i)] = words[i]
+        if bits == 8:
+            store_eight(tile.code_words, block * 8, 1, load_eight(words, 0, 1))
+        else:
+            for i in range(4):
+                if i < bits:
+                    tile.packed_words[uint(block * bits + i)] = words[i]
         tile.scales[block] = from_bfloat16(messages[scale_index])
-    split_bytes(tile.packed, TILE // 8 * bits, tile.codes, tile.code_quads, bits)
+    if bits < 8:
+        split_bytes(tile.packed, TILE // 8 * bits, tile.codes, tile.code_quads, bits)
 
 
 @tile_step
 def _write_codes(tile: Any, messages: Any, first: Any, blocks: Any, bits: Any) -> None:
     """Write the codes and scales of some blocks of the messages."""
-    fill_bytes(tile.packed, TILE // 8 * bits, tile.codes, tile.code_quads, bits)
+    if bits < 8:
+        fill_bytes(tile.packed, TILE // 8 * bits, tile.codes, tile.code_quads, bits)
     for block in range(blocks):
         words, scale_index = _view_block(tile, messages, first + block, bits)
-        for i in range(8):
-            if i < bits:
-                words[i] = tile.packed_words[uint(block * bits + i)]
+        if bits == 8:
+            store_eight(words, 0, 1, load_eight(tile.code_words, block * 8, 1))
+        else:
+            for i in range(4):
+                if i < bits:
+                    words[i] = tile.packed_words[uint(block * bits + i)]
         messages[scale_index] = to_bits(tile.scales[block]) >> 16
 
 

@@ -16,9 +16,9 @@ from threading import Lock, get_ident
 from typing import Any
 
 CALL_ELEMENTS = 30_000
-"""The elements that a definition processes in the time that the calls of its torch operations take."""
+"""The elements that a sweep's definition processes in the time that the calls of its torch operations take."""
 PATIENCE = 8_000_000
-"""The elements that a definition processes while numba is imported."""
+"""The elements that a sweep's definition processes while numba is imported. Other work is counted in these too."""
 
 
 class _NotCachedError(Exception):

@@ -24,6 +24,8 @@ from decentral.primitives.pieces import PieceTable, Slot
 f32 = np.float32
 STORED_AS = {torch.float32: "float32", torch.bfloat16: "int16"}
 """The NumPy types in which the loops take the gradients of a dtype; see `load_float`."""
+SPEED = 12
+"""Of the definition, as a multiple of that of a sweep."""
 
 
 def call_loop(stored: str) -> None:
@@ -35,7 +37,7 @@ LOADERS = {dtype: Loader(call_loop, stored) for dtype, stored in STORED_AS.items
 
 
 def measure_norms_(gradient: Tensor, norms: Tensor, table: PieceTable) -> None:
-    if not (is_flat(gradient, table) and LOADERS[gradient.dtype].is_ready(table.size, len(table.slots))):
+    if not (is_flat(gradient, table) and LOADERS[gradient.dtype].is_ready(table.size // SPEED, len(table.slots))):
         return NotImplemented  # type: ignore[no-any-return]
     return _measure(table.slot_fields, view_stored(gradient), norms.numpy())
 

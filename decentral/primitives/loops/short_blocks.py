@@ -23,6 +23,7 @@ from decentral.primitives.quantizer import (
 
 f32 = np.float32
 u32 = np.uint32
+_LANE_BITS = np.array([0x01010101 << lane for lane in range(LANES)], u32)
 
 
 @tile_step
@@ -48,16 +49,17 @@ def round_wide_block(tile: Any, codes: Any, highest: Any) -> None:
 
 @tile_step
 def round_to_signs(tile: Any, size: Any) -> None:
-    """Apply the rule `mean` to a tile of which `size` elements exist."""
+    """Apply the rule `mean` to a tile of which `size` elements exist. Its `codes` are packed already, eight a byte."""
     for block in range(BLOCKS):
+        low = high = u32(0)
         for lane in range(LANES):
-            first = block * BLOCK + lane
-            for row in range(8):
-                tile.others[first + row * LANES] = f32(1) if tile.values[first + row * LANES] > 0 else f32(-1)
-            magnitudes = multiply_eight(load_eight(tile.others, first, LANES), load_eight(tile.values, first, LANES))
+            a, b, c, d, e, f, g, h = load_eight(tile.values, block * BLOCK + lane, LANES)
+            low = u32(low | u32(_mark_positive(a, b, c, d) & _LANE_BITS[lane]))
+            high = u32(high | u32(_mark_positive(e, f, g, h) & _LANE_BITS[lane]))
+            magnitudes = abs(a), abs(b), abs(c), abs(d), abs(e), abs(f), abs(g), abs(h)
             tile.products[block * LANES + lane] = sum_eight(magnitudes)
-    for i in range(BLOCKS * BLOCK):
-        tile.codes[i] = tile.values[i] > 0
+        tile.code_quads[2 * block] = low
+        tile.code_quads[2 * block + 1] = high
     for block in range(BLOCKS):
         mean = _sum_lanes(tile.products, block) / f32(min(size - block * BLOCK, BLOCK))
         tile.scales[block] = _shorten_upward(mean * f32(2))
@@ -145,6 +147,12 @@ def _round_four(units: Any, gain: Any, half: Any) -> Any:
     highest = half - f32(0.5)
     quad = u32(a | b << 8 | c << 16 | d << 24)
     return quad, f32(a) - highest, f32(b) - highest, f32(c) - highest, f32(d) - highest
+
+
+@subroutine
+def _mark_positive(a: Any, b: Any, c: Any, d: Any) -> Any:
+    """Return a word with a byte for each number, whose bits are all set if that is positive."""
+    return u32(0xFF * (a > 0) | 0xFF00 * (b > 0) | 0xFF0000 * (c > 0) | 0xFF000000 * (d > 0))
 
 
 @subroutine

@@ -44,12 +44,16 @@ _ENCODE_DIFFERENCE = len(_NAMES)
 uint = np.uintp
 _STEP = np.dtype(
     [
-        *[(name, np.int64) for name in ("kind", "operation", "target", "source", "first", "stop", "bits")],
+        *[(name, np.int64) for name in ("kind", "operation", "target", "source", "base_operation", "base")],
+        *[(name, np.int64) for name in ("first", "stop", "bits")],
         *[("highest", np.float64), ("lowest", np.float32)],
     ],
     align=True,
 )
-"""A row of the table. `first` and `stop` are among the addresses, and `source` repeats a target that has none."""
+"""A row of the table. `first` and `stop` are among the addresses, and `source` repeats a target that has none.
+
+An addition takes along the scaling of its target before it: it adds to the `base`, times the factor of that operation.
+"""
 
 
 def call_loop(dtype: str) -> None:
@@ -66,7 +70,7 @@ def sweep(like: Tensor, outline: Outline, operands: Operands, threads: int) -> f
     if not (outline.is_quantized and dtype in LOADERS and like.is_contiguous() and LOADERS[dtype].is_ready(size)):
         return NotImplemented  # type: ignore[no-any-return]
     steps, temporaries = _tabulate(outline, len(operands.vectors))
-    factors = np.array(operands.factors, np.float32 if dtype is torch.float32 else np.float64)
+    factors = np.array([*operands.factors, 1.0], np.float32 if dtype is torch.float32 else np.float64)
     arguments = (steps, factors, _list_addresses(outline, operands, size, dtype), temporaries, size)
     parts = min(threads, size // LEAST_THREAD_ELEMENTS)
     if parts > 1:
@@ -90,14 +94,17 @@ def _tabulate(outline: Outline, vectors: int) -> tuple[NDArray[Any], int]:
         kind = _NAMES.index("scale" if name == "copy_" else name)
         for place in places[1:] if kind in (_ZERO, _SCALE) else places:
             if place < 0 and place not in temporaries:
-                steps.append((_ZERO, index, place, place, 0, 0, 0, 0, 0))
+                steps.append((_ZERO, index, place, place, *[0] * 7))
         temporaries.update(place for place in places if place < 0)
         rules: tuple[float, ...] = (0, 0, 0)
         if code is not None and (quantizer := code.short_quantizer) is not None:
             rules = (quantizer.bits, quantizer.highest, quantizer.lowest)
         if kind == _ENCODE and len(places) == 2:
             kind = _ENCODE_DIFFERENCE
-        steps.append((kind, index, places[0], places[-1], vectors + part.start, vectors + part.stop, *rules))
+        base: tuple[float, ...] = (len(outline.operations), places[0])  # the target itself, times 1
+        if kind == _ADD and places[0] != places[1] and steps and steps[-1][:3] == (_SCALE, index - 1, places[0]):
+            base = (index - 1, steps.pop()[3])
+        steps.append((kind, index, places[0], places[-1], *base, vectors + part.start, vectors + part.stop, *rules))
     return np.array(steps, _STEP), -min(temporaries, default=0)
 
 
@@ -126,7 +133,7 @@ def _run_steps(
     for start in range(first, stop, TILE):
         count = min(TILE, stop - start)
         for step in steps:
-            factor = factors[step.operation]
+            factor = factors[uint(step.operation)]
             target = view_address(_locate(step.target, start, addresses, kept), count, factors)
             source = view_address(_locate(step.source, start, addresses, kept), count, factors)
             if step.kind == _ZERO:
@@ -135,7 +142,8 @@ def _run_steps(
             elif step.kind == _SCALE:
                 _scale(target, source, factor, step.target == step.source)
             elif step.kind == _ADD:
-                _add_fused(target, source, factor)
+                base = view_address(_locate(step.base, start, addresses, kept), count, factors)
+                _add(target, base, factors[uint(step.base_operation)], source, factor, step.target == step.base)
             elif step.kind == _MEASURE:
                 squares += _sum_squares(target)
             elif step.kind in (_ADD_DECODED, _ADD_DIFFERENCES):
@@ -169,11 +177,20 @@ def _scale(target: Any, source: Any, factor: Any, is_in_place: Any) -> None:
             target[i] = source[i] * factor
 
 
-@subroutine(fastmath={"contract"}, forceinline=True)
-def _add_fused(target: Any, source: Any, factor: Any) -> None:
-    """Round the product and the sum together, as torch's `add_` does."""
-    for i in range(target.size):
-        target[i] += source[i] * factor
+@tile_step
+def _add(target: Any, base: Any, base_factor: Any, source: Any, factor: Any, is_in_place: Any) -> None:
+    if is_in_place:
+        for i in range(target.size):
+            target[i] = _add_fused(target[i] * base_factor, source[i], factor)
+    else:
+        for i in range(target.size):
+            target[i] = _add_fused(base[i] * base_factor, source[i], factor)
+
+
+@subroutine(fastmath={"contract"})
+def _add_fused(total: Any, value: Any, factor: Any) -> Any:
+    """Round this product, and no other, together with the sum, as torch's `add_` does."""
+    return total + value * factor
 
 
 @subroutine(fastmath={"reassoc"})
@@ -226,7 +243,7 @@ def _write(tile: Any, address: Any, step: Any, size: Any, start: Any, count: Any
     if step.bits < 16:
         for i in range(count, TILE):
             tile.codes[uint(i)] = 0
-        fill_bytes(packed, packed.size, tile.codes, tile.code_quads, step.bits)
+        fill_bytes(packed, packed.size, tile.codes, tile.code_quads, 8 if step.bits == 1 else step.bits)
 
 
 @tile_step

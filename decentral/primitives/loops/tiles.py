@@ -38,6 +38,7 @@ _PLACES: dict[str, Any] = dict(_FIELDS.fields or {})  # the dtype and the offset
 _PLACES |= {  # the same memory in wider words
     "wide_codes": ((np.uint16, TILE // 2), _PLACES["codes"][1]),
     "code_quads": ((np.uint32, TILE // 4), _PLACES["codes"][1]),
+    "code_words": ((np.uint64, TILE // 8), _PLACES["codes"][1]),
     "packed_words": ((np.uint64, TILE // 8), _PLACES["packed"][1]),
 }
 _TILE = np.dtype(cast(Any, _PLACES))
