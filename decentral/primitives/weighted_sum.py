@@ -26,17 +26,24 @@ _is_warm = False
 
 
 def once_warm(operation: Primitive[P, R]) -> Callable[P, R]:
-    """Return the primitive after `warm_up`, and its definition before: loading numba takes longer than a short run."""
+    """Return the primitive after `use_loops`, else its definition: loading numba takes longer than a short run."""
     return operation if _is_warm else operation.definition
 
 
-def warm_up(dtype: torch.dtype) -> None:
-    """Compile the loops of gossip, or load them from disk, and use them from now on."""
+def use_loops(dtype: torch.dtype) -> None:
+    """Use the loops from now on, and load that of `sum_into`. Few methods need the others, which wait for their use."""
     global _is_warm
     if dtype in DTYPES:
         _is_warm = True
+        x = torch.zeros(1, dtype=dtype, device="cpu")
+        sum_into(x, [1.0], [x])
+
+
+def warm_up(dtype: torch.dtype) -> None:
+    """Call `use_loops`, and compile all loops of gossip or load them from disk, before a measurement begins."""
+    use_loops(dtype)
+    if dtype in DTYPES:
         x, y, out = (torch.zeros(1, dtype=dtype, device="cpu") for _ in range(3))
-        sum_into(out, [1.0], [x])
         discard_rounding(x, y, 1, out=out)
         for total in {dtype, torch.float64}:
             add_weighted_(out.to(total), [1.0], [y], x, dtype)

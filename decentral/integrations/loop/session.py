@@ -50,7 +50,7 @@ from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.patches.replaced_print import load_numba_despite_print
-from decentral.primitives.weighted_sum import warm_up
+from decentral.primitives.weighted_sum import use_loops
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
@@ -157,7 +157,7 @@ class Session:
         compare_within_node(world, model, type(plan.options).__name__, flat.local_tensors.names)
         compare_arguments(world, run_number, digest, plan.description, model, optimizer, arguments)
         if flat.x.is_cpu:
-            warm_up(flat.x.dtype)
+            use_loops(flat.x.dtype)
         driver = plan.node_plan.connect(
             world, flat.x, flat.layout, experiment_digest=digest, run_index=run_number, sent_dtype=flat.dtype
         )

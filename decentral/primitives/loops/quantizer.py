@@ -236,14 +236,14 @@ def _encode_signs(x: Any, reference: Any, ends: Any, norms: Any, codes: Any) -> 
     signs = np.empty(CHUNK, np.uint8)
     lanes = np.zeros(LANES)
     nonfinite = overflowed = 0
-    block = begin = 0
+    block = begin = np.intp(0)  # for a constant, numba would compile the subroutines twice
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
         load_difference(u, x, reference, start, size)
         for i in range(size):
             signs[i] = np.signbit(u[i])
         pack_chunk(codes, start, signs, size, 1)
-        done = 0
+        done = np.intp(0)
         while done < size:
             upto = min(size, ends[block] - start)
             _add_to_lanes(lanes, u, done, upto - done, False)
