@@ -663,6 +663,28 @@ def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
     assert not [name for name in loaded if inside_any(name, NOT_FOR_DSGD)]
 
 
+HOOK_SCRIPT = """
+import sys, torch, decentral
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3200, 3125))
+model.register_comm_hook(decentral.TreeState(), decentral.tree_hook)
+model(torch.randn(2, 3200)).square().sum().backward()
+with open(f"modules-{torch.distributed.get_rank()}", "w") as file:
+    print(*sys.modules, file=file)
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_the_first_step_of_the_hook_waits_for_no_slow_import(tmp_path: Path) -> None:
+    """Together they take four times as long as torch does to average these 10 million gradients."""
+    loaded = load_on_two_ranks(HOOK_SCRIPT, tmp_path)
+    assert "decentral.primitives.hops" in loaded
+    assert not loaded & {"numba", "scipy", "pydantic", "networkx"}
+
+
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked

@@ -9,7 +9,6 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, finalize, ref
 
-import networkx as nx
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -235,7 +234,7 @@ class TreeState:
         nodes = ranks // ranks_per_node
         if isinstance(self.topology, str) and self.topology == "complete":
             return Routes.of_complete_graph(nodes), ranks_per_node
-        if isinstance(self.topology, nx.Graph):
+        if _is_graph(self.topology):
             from decentral.topology.trees.graphs import read_graphs
 
             return read_graphs([self.topology], nodes, warns=dist.get_rank(self.process_group) == 0), ranks_per_node
@@ -244,9 +243,9 @@ class TreeState:
         return resolve_routes(self.topology, nodes), ranks_per_node
 
     def _count_ranks_per_node(self, ranks: int) -> int:
-        has_fewer_nodes = isinstance(self.topology, nx.Graph) and len(self.topology) < ranks
+        has_fewer_nodes = _is_graph(self.topology) and len(self.topology) < ranks
         if self.ranks_per_node is None and (world := _find_world()) is not None:
-            is_graph_of_ranks = isinstance(self.topology, nx.Graph) and not has_fewer_nodes
+            is_graph_of_ranks = _is_graph(self.topology) and not has_fewer_nodes
             if world.ranks.size > 1 and not is_graph_of_ranks:
                 return world.ranks.size
         if self.ranks_per_node is None and not has_fewer_nodes:
@@ -259,6 +258,11 @@ class TreeState:
             return count_ranks_per_node(self.ranks_per_node, launched)
         of_host = (launched and launched.local_size) or 1
         return of_host if len(self.topology) * of_host == ranks else 1
+
+
+def _is_graph(topology: Any) -> bool:
+    """Return whether a topology is a graph of networkx, which a script with such a graph has imported."""
+    return "networkx" in sys.modules and isinstance(topology, sys.modules["networkx"].Graph)
 
 
 def _find_world() -> "World | None":

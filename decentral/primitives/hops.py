@@ -53,7 +53,7 @@ def decode_pieces_(gradient: Tensor, operands: Operands, table: PieceTable) -> N
             mark_if_nonfinite_(operands.nonfinite, operands.step, values.amax())
         if table.is_rotated:
             values = rotate_back(values, _draw_signs(operands, piece))[: len(target)]
-            values = values * (1 / (BLOCK * table.nodes)) * _find_scales(operands, piece)
+            values.mul_(1 / (BLOCK * table.nodes)).mul_(_find_scales(operands, piece))
         target.copy_(values[: len(target)])
 
 
@@ -99,9 +99,9 @@ def _encode_rotated(values: Tensor, operands: Operands, table: PieceTable, piece
 
 
 def _write_sum(total: Tensor, operands: Operands, table: PieceTable, piece: Piece) -> Tensor:
-    """Add the children's messages to the node's term, write the message of the sum, and return the sum."""
+    """Add the children's messages to the node's term, in place; write the message of the sum, and return the sum."""
     for child in range(piece.children):
-        total = total + _read(operands, table, piece, piece.inbox + child * piece.stride)
+        total += _read(operands, table, piece, piece.inbox + child * piece.stride)
     _view_message(operands, table, piece, piece.message).copy_(table.code.pack(total))
     return total
 

@@ -72,7 +72,8 @@ def compute_scales(codes: Tensor, rows: int, columns: int, first: int, stop: int
     row_codes, weight_codes, peak_codes = codes.int().split_with_sizes([rows, columns, columns])
     row_norms = _decode_norms(row_codes[first_row : -(-stop // columns)])
     weights = ((weight_codes << WEIGHT_SHIFT) + LEAST_WEIGHT).view(torch.float32)
-    scales = torch.minimum(row_norms[:, None] * weights, _decode_norms(peak_codes) * PEAK_SHARE)
+    scales = row_norms[:, None] * weights
+    torch.minimum(scales, _decode_norms(peak_codes) * PEAK_SHARE, out=scales)
     return scales.view(-1)[skipped : skipped + stop - first]
 
 

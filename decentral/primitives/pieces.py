@@ -10,7 +10,7 @@ from torch import Tensor
 from decentral.primitives.quantizer import BLOCK, Code
 
 COUNT_BYTES = 4
-CACHED_ELEMENTS = 1 << 16
+CACHED_ELEMENTS = 1 << 17
 """Elements that a definition takes at a time in main memory, so that its temporaries stay in the cache."""
 
 

@@ -133,7 +133,7 @@ class Quantizer:
         """Return the `size` levels that `pack_levels` has packed."""
         codes = unpack_bits.definition(packed, self.bits, size)
         if not self.is_signed:
-            return codes.to(dtype) + self.lowest
+            return codes.to(dtype).add_(self.lowest)
         half = 1 << (self.bits - 1)
         return (codes ^ half).to(dtype) - (half - self.highest % 1)
 
@@ -178,8 +178,8 @@ class Quantizer:
         gains: Tensor | float = half * WITHIN_LEVELS
         if self.bits == 2:
             gains = (squares.clamp(min=LEAST_SUM).reciprocal() * TWO_BIT_SQUARES).sqrt()
-        levels = (units * gains + half).nan_to_num(0.0).clamp(0, 2 * self.highest).floor() - self.highest
-        scales = squares / _sum_eights(levels * units).clamp(min=LEAST_SUM) * largest
+        levels = (units * gains).add_(half).nan_to_num_(0.0).clamp_(0, 2 * self.highest).floor_().sub_(self.highest)
+        scales = squares / _sum_eights(units.mul_(levels)).clamp(min=LEAST_SUM) * largest
         return levels, torch.where(scales < MOST_SCALE, _cut_to_bfloat16(scales, 0x8000), torch.nan)
 
 

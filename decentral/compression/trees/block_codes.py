@@ -34,7 +34,7 @@ class UnbiasedLevels(Codec):
     def unpack(self, message: Tensor, size: int, key: RandomKey = NO_KEY) -> Tensor:  # noqa: ARG002
         blocks = message.view(-1, self.count_bytes(BLOCK))
         levels = self.short_quantizer.unpack_levels(blocks[:, :-2].reshape(-1), len(blocks) * BLOCK)
-        return (levels.view(-1, BLOCK) * unpack_short_scales(blocks[:, -2:])[:, None]).view(-1)[:size]
+        return levels.view(-1, BLOCK).mul_(unpack_short_scales(blocks[:, -2:])[:, None]).view(-1)[:size]
 
 
 class Floats(Codec):

@@ -9,8 +9,10 @@ across a network every wait gets a *grace*, which makes it as long as those of t
 """
 
 from math import inf
+from typing import TYPE_CHECKING
 
-from decentral.config import Transport
+if TYPE_CHECKING:  # the hook for DDP starts without pydantic
+    from decentral.config import Transport
 
 PATIENCE_S = 1800.0
 """Seconds for which torch's process groups wait."""
@@ -27,7 +29,7 @@ def extend_timeout_s(timeout_s: float, nbytes: float, bytes_per_s: float = inf) 
     return timeout_s + nbytes / min(bytes_per_s, SLOWEST_BYTES_PER_S)
 
 
-def compute_grace_s(transport: Transport) -> float:
+def compute_grace_s(transport: "Transport") -> float:
     """Return the seconds by which a transfer across a network may exceed `timeout_s`.
 
     A `timeout_s` that the user has set is kept, since nothing else finds a node that hangs. Under `survive` heartbeats

@@ -6,8 +6,6 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from scipy.sparse import coo_array
-from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import ConfigError
 
@@ -98,7 +96,15 @@ class TreeNetwork:
 
 
 def label_components(nodes: int, edges: Integers) -> Integers:
-    """Return for each node the number of its component under (m, 2) undirected edges. That of node 0 is 0."""
+    """Return for each node the number of its component under (m, 2) edges without self-loops; node 0 has 0."""
+    # These two cases cover the complete graph and the ring, whose first step then does not wait for scipy's import.
+    if not len(edges):
+        return np.arange(nodes)
+    if np.bincount(edges.max(axis=1), minlength=nodes)[1:].all():  # each node has an edge to a lower one
+        return np.zeros(nodes, np.int64)
+    from scipy.sparse import coo_array
+    from scipy.sparse.csgraph import connected_components
+
     adjacency = coo_array((np.ones(len(edges)), edges.T), shape=(nodes, nodes))
     return np.asarray(connected_components(adjacency, directed=False)[1])
 

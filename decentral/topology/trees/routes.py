@@ -2,16 +2,18 @@
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from typing import Self
+from typing import TYPE_CHECKING, Self
 from zlib import crc32
 
-import networkx as nx
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.topology.trees.network import TreeNetwork
 from decentral.topology.trees.packing import Packing
 from decentral.topology.trees.planner import pack_trees
+
+if TYPE_CHECKING:
+    import networkx as nx
 
 ALIKE = 1.5
 """Measured bandwidths within this factor of the highest count as equal to it; the difference may be noise."""
@@ -22,21 +24,21 @@ class Routes:
     """The edges that gradients may use, and the trees that are packed into them.
 
     Attributes:
-        graph: connected and undirected, with the nodes 0..n-1.
+        given_graph: connected and undirected, with the nodes 0..n-1; None for the complete graph.
         network: the graph's links.
         has_bandwidths: whether the topology itself gives their bandwidths.
         is_auto: whether ranks are to measure bandwidths that are not known.
         chosen: trees that were chosen for a graph that is the network, in place of those for `network`.
     """
 
-    graph: nx.Graph
+    given_graph: "nx.Graph | None"
     network: TreeNetwork
     has_bandwidths: bool = False
     is_auto: bool = False
     chosen: Packing | None = None
 
     @classmethod
-    def of_graph(cls, graph: nx.Graph, *, is_auto: bool = False) -> Self:
+    def of_graph(cls, graph: "nx.Graph", *, is_auto: bool = False) -> Self:
         """Return the routes of a graph whose bandwidths are not known; raise ConfigError if it is not connected."""
         return cls(graph, TreeNetwork.of_graph(graph), is_auto=is_auto)
 
@@ -44,12 +46,20 @@ class Routes:
     @lru_cache(maxsize=4)
     def of_complete_graph(nodes: int) -> "Routes":
         """Return the routes among nodes that all reach each other."""
-        return Routes.of_graph(nx.complete_graph(nodes))
+        edges = np.stack(np.triu_indices(nodes, 1), axis=1)
+        return Routes(None, TreeNetwork.of_edges(nodes, edges, np.zeros(len(edges))))
+
+    @cached_property
+    def graph(self) -> "nx.Graph":
+        """The graph. The hook's default does not ask for it, so its first step does not wait for networkx's import."""
+        import networkx as nx
+
+        return nx.complete_graph(self.network.nodes) if self.given_graph is None else self.given_graph
 
     @property
     def needs_probes(self) -> bool:
         """Whether ranks must measure the links before they pack the trees."""
-        return self.is_auto and not self.has_bandwidths and len(self.graph) > 2
+        return self.is_auto and not self.has_bandwidths and self.network.nodes > 2
 
     def with_links(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
         """Return the routes with the topology's own `(n, n)` links, as in `TreeNetwork.of_matrices`."""

@@ -61,9 +61,9 @@ def test_unfit_matrices_are_refused() -> None:
         TreeNetwork.of_matrices(graph, np.ones((2, 2)), np.ones((3, 3)))
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_components_are_those_of_networkx(seed: int) -> None:
-    graph = nx.gnm_random_graph(60, 50, seed=seed)
+@pytest.mark.parametrize("edges", [0, 30, 50, 100, 1500])
+def test_components_are_those_of_networkx(edges: int) -> None:
+    graph = nx.gnm_random_graph(60, edges, seed=edges)
     lowest = [min(nx.node_connected_component(graph, node)) for node in graph]
     expected = np.unique(lowest, return_inverse=True)[1].tolist()
     assert label_components(60, np.array(graph.edges)).tolist() == expected
