@@ -14,6 +14,7 @@ import decentral as package
 from decentral.algorithms.private import clipped_sum
 from decentral.data import site_data
 from decentral.errors import ConfigError
+from decentral.experiment.results.run_folder import move_run_aside
 from tests.cli.conftest import Command
 from tests.experiment.checkpoint.runs import Place
 
@@ -139,6 +140,41 @@ def test_a_refused_repetition_leaves_a_compared_run_in_place(decentral: Command,
     assert read_files(folder) == files
     assert decentral(*command, "-s", "algorithm.epsilon=5").code == 0
     assert len(read_files(folder)["privacy.jsonl"]) == 4
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_a_resumed_comparison_begins_no_second_ledger(decentral: Command, tmp_path: Path) -> None:
+    """Another seed or label has another subfolder, whose run spent the whole budget again."""
+    command = "speedup", "e.yaml", "--simulated", "--continue", "--out", "run"
+    assert decentral(*command).code == 0
+    for setting in ("seeds=[1]", "label=again"):
+        assert "run/00-dp-sgd/seed-0 has another run" in decentral(*command, "-s", setting).line
+    assert len([*(tmp_path / "run").rglob("privacy.jsonl")]) == 1
+    assert decentral(*command).code == 0
+
+
+def test_a_resumed_sweep_begins_no_second_ledger(decentral: Command, tmp_path: Path) -> None:
+    command = "sweep", "e.yaml", "--simulated", "--continue", "--out", "run", "--cell", "0", "--no-report"
+    assert decentral(*command, "-s", "sweep={batch_size: [4]}").code == 0
+    assert "has another run" in decentral(*command, "-s", "sweep={batch_size: [40]}").line
+    for epsilon in (5, 9):  # the cell's own attempts are in its ledger
+        assert decentral(*command, "-s", "sweep={batch_size: [4]}", "-s", f"algorithm.epsilon={epsilon}").code == 0
+    assert len([*(tmp_path / "run").rglob("privacy.jsonl")]) == 1
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_the_export_of_an_attempt_or_a_tuned_run_warns_too(decentral: Command, tmp_path: Path) -> None:
+    """The reasons were only in the ledger, which stays in the run's own folder; tuning was not among them."""
+    noisy = "e.yaml", "-s", "algorithm={name: dp-sgd, noise: 1}", "-s", "baselines=[]"
+    leaky = *noisy, "-s", "data=./patients.csv"
+    decentral("simulate", *leaky, "--out", "run")
+    decentral("simulate", *leaky, "--resume", "run", "--from", "round-1")
+    move_run_aside(tmp_path / "run")
+    for rounds in (1, 2):
+        decentral("speedup", *leaky, "--simulated", "--continue", "--out", "compared", "-s", f"rounds={rounds}")
+    decentral("speedup", *noisy, "--simulated", "--tune", "-s", "tune={lr: [0.1]}", "--out", "tuned")
+    for run in ("run.attempt-1", "run.attempt-2", "compared.attempt-1/00-dp-sgd/seed-0", "tuned/00-dp-sgd/seed-0"):
+        assert "the exported file is not private" in decentral("export", run).line
 
 
 def test_a_training_number_whose_separator_the_test_file_does_not_show(decentral: Command, tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from decentral.config.notices import print_stderr
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.privacy_ledger import copy_void_reasons
 from decentral.experiment.results.run_folder import (
     AVERAGED_MODEL_FILE,
     create_attempt_folder,
@@ -15,7 +16,7 @@ from decentral.experiment.results.run_folder import (
 )
 
 _DESCRIPTION_FILES = ("config.json", "versions.json", "topology.json", "encoding.json", "started.json", "metrics.jsonl")
-"""What `export` and `report` need beside the results. The privacy ledger is left out, so that no budget is doubled."""
+"""What `export` and `report` need beside the results."""
 
 
 def set_later_results_aside(run: Path, round: int) -> None:
@@ -47,6 +48,7 @@ def _has_ended_with(run: Path, round: int) -> bool:
 def _move(run: Path, paths: list[Path]) -> Path:
     """Move files and folders of a run to the same places in a new attempt's folder, and return that folder."""
     kept = create_attempt_folder(run)
+    copy_void_reasons(run, kept)
     for name in _DESCRIPTION_FILES:
         with suppress(FileNotFoundError):
             shutil.copy2(run / name, kept)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from math import inf
 from pathlib import Path
 
 from decentral.config import Experiment
@@ -85,13 +86,13 @@ class Recording:
     clock: ClockKind = "wall"
     writes: bool = True
 
-    def follow(self, prepared: PreparedRun, name: str = ".") -> PreparedRun:
+    def follow(self, prepared: PreparedRun, name: str = ".", *, is_tuned: bool = False) -> PreparedRun:
         """Return the run, set to report its rounds to `progress`.
 
         A run with differential privacy also records its rounds in a ledger in the subfolder `name`.
         """
         followed = prepared.report_rounds(partial(self.progress, prepared.run_name))
-        return keep_ledger(followed, self.folder / name) if self.writes else followed
+        return keep_ledger(followed, self.folder / name, is_tuned=is_tuned) if self.writes else followed
 
 
 def compare_on_ranks(
@@ -138,7 +139,8 @@ def compare_on_ranks(
     chosen = TunedMethods(resolve_methods(experiment))
     data = load_own_site(experiment, world)
     budget = Budget(run, world.job.broadcast_text)
-    finished = FinishedRuns(folder, repr(read_network()), world.speaks_for_job, world.job.broadcast_text)
+    meet = partial(world.job.meet, call="the start of a run of a comparison", patience_s=inf)
+    finished = FinishedRuns(folder, repr(read_network()), world.speaks_for_job, world.job.broadcast_text, meet)
     if tuning:
         # Prepare all methods once, to refuse bad input before any trial.
         with warnings.catch_warnings(action="ignore"):  # they would be about settings that the trials replace
@@ -225,10 +227,11 @@ def _compare_methods(
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
 
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
-        fitted = fit_to_budget(budget.fit(prepared), recording.folder / name, 0, finished.writes, finished.broadcast)
+        folder = recording.folder / name
+        fitted = fit_to_budget(budget.fit(prepared), folder, 0, finished.writes, finished.broadcast, recording.folder)
         finished.set_aside(name)
-        runner = make_runner(recording.follow(fitted, name), recording.folder / name)
-        metrics = MetricsWriter(recording.folder / name)
+        runner = make_runner(recording.follow(fitted, name, is_tuned=prepared.label in chosen.results), folder)
+        metrics = MetricsWriter(folder)
         result, diverged = run_and_record(recording, name, fitted, runner, metrics)
         if fitted.survives and diverged is None and not fitted.reaches_end(metrics.evaluations):
             return fitted.summarize(name, metrics.evaluations, f"{PARTIAL}: the other nodes finished without node 0")

@@ -18,8 +18,8 @@ from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.experiment.preparation.simulator_setup import fingerprint_link_matrices
 from decentral.experiment.results.inputs import DATA, Inputs, describe_doubt, has_user_changes, mark_unverified
 from decentral.experiment.results.method_result import SeedResult
-from decentral.experiment.results.privacy_ledger import LEDGER_FILE
-from decentral.experiment.results.run_folder import create_attempt_folder, read_start, write_json
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE, copy_void_reasons
+from decentral.experiment.results.run_folder import create_attempt_folder, lock_among_ranks, read_start, write_json
 
 RESULT_FILE = "result.json"
 _IGNORED_KEYS = {
@@ -46,12 +46,14 @@ class FinishedRuns:
             only a part of the digest, so that a result from another place is not reused.
         writes: whether this process reads and writes the files; exactly one process does.
         broadcast: called as broadcast(key, text) by all processes; returns the text of the process that `writes`.
+        meet: called with a key by all processes; returns when all have called it.
     """
 
     folder: Path
     where: str
     writes: bool = True
     broadcast: Callable[[str, str], str] = lambda _key, text: text
+    meet: Callable[[str], object] = lambda _key: None
     _code: dict[str, str] = field(default_factory=dict, init=False)
     _attempt: Path | None = field(default=None, init=False)
 
@@ -81,20 +83,34 @@ class FinishedRuns:
 
         The privacy ledger stays, since privacy that is spent stays spent.
         """
+        if self.writes:
+            self._move_aside(name)
+        # Only now can the others tell that they have a disk of their own: the run's models are still there.
+        self.broadcast(f"aside/{name}", "")
+        if not self.writes:
+            self._move_aside(name)
+        self.meet(f"aside/{name}/all")  # so that no process takes the new run's files for the old one's
+
+    def _move_aside(self, name: str) -> None:
+        """Move what this process sees of a finished run. Only the disk of the process that `writes` has its result."""
         run = self.folder / name
-        if self.writes and not read_start(self.folder):  # the limit's runs follow a step time that is measured anew
-            (run / RESULT_FILE).unlink(missing_ok=True)
-        if self.writes and (run / RESULT_FILE).exists():
+        with lock_among_ranks(self.folder):
+            if not any((run / mark).exists() for mark in (RESULT_FILE, "models")):
+                return
+            if self.writes and not read_start(self.folder):  # the limit's runs follow a step time that is measured anew
+                (run / RESULT_FILE).unlink(missing_ok=True)
+                return
             if self._attempt is None:
                 self._attempt = create_attempt_folder(self.folder)
                 print_stderr(f"runs of other settings, data or code are repeated; the old ones go to {self._attempt}")
             kept = self._attempt / name
             kept.mkdir(parents=True, exist_ok=True)
+            copy_void_reasons(run, kept)
             # The result goes first, so that an interrupted move leaves no run that counts as finished.
             for path in sorted(run.iterdir(), key=lambda path: path.name != RESULT_FILE):
                 if path.name != LEDGER_FILE:
-                    shutil.move(path, kept)
-        self.broadcast(f"aside/{name}", "")  # so that no other process writes into the folder before
+                    with suppress(FileNotFoundError):  # on a disk without locks, another rank may have moved it
+                        shutil.move(path, kept)
 
     def fingerprint(self, runs: Sequence[PreparedRun], known: Iterable[str] = ()) -> Inputs:
         """Return the fingerprints of some runs. Code keeps its first one: an edit changes no imported module."""

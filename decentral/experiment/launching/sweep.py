@@ -18,6 +18,7 @@ from decentral.errors import ConfigError, PreemptedError, explain_error
 from decentral.experiment.comparison.tuning import check_tuning
 from decentral.experiment.launching import ranks
 from decentral.experiment.launching.speedup import measure_speedup, simulate_speedup
+from decentral.experiment.preparation.privacy_leaks import refuse_earlier_runs
 from decentral.experiment.preparation.sites import has_local_data
 from decentral.experiment.preparation.vectorization import NODE_BY_NODE
 from decentral.experiment.report.quantities import format_value, in_seconds, to_printable
@@ -26,7 +27,7 @@ from decentral.experiment.results.run_folder import adopt_run_folder, format_sta
 from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
 from decentral.experiment.simulation import configure_torch
 from decentral.experiment.sweep.cells import Cell, list_cells
-from decentral.experiment.sweep.folder import PlannedCell, SweepFolder, hold_lock
+from decentral.experiment.sweep.folder import CELLS_FOLDER, PlannedCell, SweepFolder, hold_lock
 from decentral.experiment.sweep.parallelism import find_parallel_keys
 from decentral.experiment.sweep.stale_cells import list_cells_to_run
 from decentral.experiment.sweep.workers import Devices, Work, count_devices, run_all
@@ -74,6 +75,8 @@ class SweepRequest:
         name = cells[0].experiment.name
         invocation = self.invocation
         path = self.out or name_run_folder(name)
+        if self.continues:
+            refuse_earlier_runs(cells[0].experiment, path, path / CELLS_FOLDER / cells[0].name)
         return SweepFolder.create(path, name, invocation.command, cells, invocation.more, self.continues)
 
 

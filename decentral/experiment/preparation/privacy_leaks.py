@@ -6,6 +6,7 @@ claim no epsilon.
 
 import math
 from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ from decentral.config.data import Images
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 
 NO_BUDGET = "to train without a budget, give algorithm.noise in place of epsilon"
 EXACT_DIAGNOSTICS = {
@@ -125,3 +127,17 @@ def refuse_further_runs(experiments: Sequence[Experiment]) -> None:
     for key, (is_given, remedy) in further.items():
         if is_given:
             raise Leak(f"`{key}` adds runs on the same samples, and each reveals more", remedy, (key,)).to_error()
+
+
+def refuse_earlier_runs(experiment: Experiment, folder: Path, own: Path) -> None:
+    """Raise ConfigError if a comparison or a sweep with a budget has begun a run in `folder`, other than in `own`.
+
+    Another seed, label or cell has another subfolder, in which a new ledger would begin.
+    """
+    if not protects_own_data(experiment):
+        return
+    for file in sorted([*folder.rglob(LEDGER_FILE), *folder.rglob("metrics.jsonl")]):
+        is_attempt = any(parent.name.startswith(f"{own.name}.attempt-") for parent in file.parents)
+        if not (file.is_relative_to(own) or is_attempt):
+            problem = f"{file.parent} has another run, and each run on the same samples reveals more"
+            raise Leak(problem, "resume with the seed, label and swept values of that run").to_error()

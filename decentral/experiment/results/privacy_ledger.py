@@ -42,3 +42,13 @@ def read_ledger(folder: Path) -> list[LedgerEntry]:
         return [LedgerEntry.model_validate_json(line) for line in (folder / LEDGER_FILE).read_bytes().splitlines()]
     except (FileNotFoundError, ValidationError):
         return []
+
+
+def copy_void_reasons(run: Path, attempt: Path) -> None:
+    """Give the folder that keeps a run's earlier models those rounds of the ledger which say that they are not private.
+
+    The whole ledger is never copied: both folders could then be resumed, and each would spend the rest of the budget.
+    """
+    for entry in read_ledger(run):
+        if entry.voided_by:
+            append_entry(attempt, entry)

@@ -29,7 +29,7 @@ from decentral.config.stored_names import migrate_settings
 from decentral.errors import ConfigError
 from decentral.experiment.results.conditions import Network, TopologySummary
 from decentral.experiment.results.evaluation import Evaluation
-from decentral.experiment.results.privacy_ledger import LEDGER_FILE
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE, copy_void_reasons
 from decentral.runtime.atomic_write import name_in_errors, write_atomically
 from decentral.runtime.averaged_model import StateDict, keep_state_dict
 from decentral.runtime.tensor_files import write_tensors
@@ -207,6 +207,7 @@ def move_run_aside(folder: Path, staying: Sequence[str] = (EXPERIMENT_FILE, LEDG
         staying: names of files that are not moved. The privacy ledger stays, since privacy that is spent stays spent.
     """
     kept = create_attempt_folder(folder)
+    copy_void_reasons(folder, kept)
     for path in list(folder.iterdir()):
         if path.name not in staying:
             path.rename(kept / path.name)

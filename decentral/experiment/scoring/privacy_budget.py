@@ -15,7 +15,7 @@ from decentral.algorithms.private.accountant import Release, find_noise, round_u
 from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation.prepared_run import PreparedRun
-from decentral.experiment.preparation.privacy_leaks import NO_BUDGET
+from decentral.experiment.preparation.privacy_leaks import NO_BUDGET, refuse_earlier_runs
 from decentral.experiment.preparation.private_setup import get_private_method
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE, read_ledger
 
@@ -29,6 +29,7 @@ def fit_to_budget(
     start: int,
     has_ledger: bool = True,
     broadcast: Callable[[str, str], str] = lambda _, text: text,
+    comparison: Path | None = None,
 ) -> PreparedRun:
     """Return the run with the noise that its remaining budget requires; unchanged unless it sets `epsilon`.
 
@@ -38,6 +39,7 @@ def fit_to_budget(
         start: the round from which the run goes on.
         has_ledger: whether this process keeps the ledger in `folder`.
         broadcast: called with a key and a text; returns the text of the process that has the ledger.
+        comparison: the folder of the comparison that the run belongs to, which has one budget for all its files.
 
     Raises:
         ConfigError: too little of the budget is left, or it is unknown how much.
@@ -48,6 +50,8 @@ def fit_to_budget(
     outcome: float | str = method.multiplier
     try:
         if has_ledger:
+            if comparison is not None:
+                refuse_earlier_runs(prepared.experiment, comparison, folder)
             outcome = _choose_noise(method, method.epsilon, folder, range(start, prepared.experiment.rounds))
     except ConfigError as error:
         outcome = str(error)

@@ -42,9 +42,7 @@ def account_privacy(
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    reasons = _list_reasons(method, prepared)
-    if is_tuned:
-        reasons.append(str(TUNING))
+    reasons = _list_reasons(method, prepared, is_tuned=is_tuned)
     spent = []
     for run in runs:
         entries = read_ledger(folder / run.folder)
@@ -58,11 +56,11 @@ def account_privacy(
     return _build_statement(method, spent, reasons)
 
 
-def keep_ledger(prepared: PreparedRun, folder: Path) -> PreparedRun:
+def keep_ledger(prepared: PreparedRun, folder: Path, *, is_tuned: bool) -> PreparedRun:
     """Return the run, which now enters each round in the ledger of `folder` beforehand if its method is private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return prepared
-    reasons = _list_reasons(method, prepared)
+    reasons = _list_reasons(method, prepared, is_tuned=is_tuned)
     is_first = True
 
     def begin(round: int) -> None:
@@ -96,9 +94,12 @@ def _build_statement(method: PrivateMethod, runs: Sequence[Counter[Release]], re
     )
 
 
-def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> list[str]:
+def _list_reasons(method: PrivateMethod, prepared: PreparedRun, *, is_tuned: bool = False) -> list[str]:
     """Return each reason why the experiment voids the privacy guarantee, together with its remedy."""
-    return [str(leak) for leak in list_leaks(method, prepared.experiment, prepared.task.data, prepared.diagnostics)]
+    leaks = [*list_leaks(method, prepared.experiment, prepared.task.data, prepared.diagnostics)]
+    if is_tuned:
+        leaks.append(TUNING)
+    return [str(leak) for leak in leaks]
 
 
 def fingerprint_public_data(task: Task, *, is_private: bool) -> int:

@@ -18,6 +18,7 @@ from decentral.experiment.results.run_folder import EXPERIMENT_FILE, try_lock, w
 from decentral.experiment.sweep.cells import Cell
 
 SWEEP_FILE = "sweep.json"
+CELLS_FOLDER = "cells"
 
 
 class PlannedCell(Document):
@@ -109,7 +110,7 @@ class SweepFolder:
 
     def locate_comparison(self, cell: PlannedCell) -> Path:
         """Return the run folder of a cell."""
-        return self.path / "cells" / cell.name
+        return self.path / CELLS_FOLDER / cell.name
 
     def locate_log(self, cell: PlannedCell) -> Path:
         """Return the file of a cell's output."""
