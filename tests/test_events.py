@@ -62,9 +62,9 @@ def test_logging_works_again_after_a_launch() -> None:
 
 def test_a_comparison_tells_each_choice_once(capsys: pytest.CaptureFixture[str]) -> None:
     with omit_repeats("schedule"):
-        for line in ("3 (1 s)", "3 (2 s)", "4 (2 s)"):
-            log_event(logging.INFO, "schedule", line)
-        log_event(logging.INFO, "other", "3 (2 s)")
-    log_event(logging.INFO, "schedule", "3 (3 s)")
+        for line, steps in (("3 (1 s)", 3), ("3, after 2 s", 3), ("4 (2 s)", 4)):
+            log_event(logging.INFO, "schedule", line, pass_steps=steps)
+        log_event(logging.INFO, "other", "3 (2 s)", pass_steps=3)
+    log_event(logging.INFO, "schedule", "3 (3 s)", pass_steps=3)
     lines = capsys.readouterr().err.replace("decentral: ", "").splitlines()
     assert lines == ["3 (1 s)", "4 (2 s)", "3 (2 s)", "3 (3 s)"]

@@ -146,8 +146,8 @@ class Peer:
         pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
         has_trained: returns whether the user's optimizer has the state of earlier steps, as after a script's resume.
         has_same_data: whether all nodes are known to draw from the same data, so that fast nodes may count more.
-        announce: reports a choice that all nodes make to the user, once per job; it takes an event name and a line of
-            text.
+        announce: reports a choice that all nodes make to the user, once per job; it takes an event name, a line of
+            text, and the choice as numbers by keyword.
     """
 
     node: int
@@ -171,7 +171,7 @@ class Peer:
     resets: ResetLog = field(default_factory=ResetLog, repr=False, compare=False)
     max_over_ranks: Callable[[float], float] = field(default=float, repr=False, compare=False)
     pop_scaled_gradient: Callable[[], ScaledGradient | None] = field(default=lambda: None, repr=False, compare=False)
-    announce: Callable[[str, str], None] = field(default=lambda *_: None, repr=False, compare=False)
+    announce: Callable[..., None] = field(default=lambda *_, **__: None, repr=False, compare=False)
     mixes_in_pieces: bool = False
     has_trained: Callable[[], bool] = field(default=bool, repr=False, compare=False)
     has_same_data: bool = False

@@ -5,7 +5,6 @@ this module adds no handler and sets no level.
 """
 
 import logging
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
@@ -15,8 +14,8 @@ from decentral.config.notices import print_stderr
 
 LOGGER = logging.getLogger("decentral")
 
-_logged_lines: dict[str, set[str]] = {}
-"""By the events within `omit_repeats`, the lines so far, without their remarks in parentheses."""
+_logged_fields: dict[str, list[Mapping[str, float]]] = {}
+"""By the events within `omit_repeats`, the fields that they have had so far."""
 
 
 class NodeEvent(NamedTuple):
@@ -44,11 +43,10 @@ def log_event(level: int, event: str, line: str, **fields: float) -> None:
     Example:
         >>> log_event(logging.WARNING, "long_wait", "node 2 has waited 60 s", node=2, waited_s=60.0)
     """
-    if (logged := _logged_lines.get(event)) is not None:
-        gist = re.sub(r"\(.*?\)", "", line)
-        if gist in logged:
+    if (logged := _logged_fields.get(event)) is not None:
+        if fields in logged:
             return
-        logged.add(gist)
+        logged.append(fields)
     is_configured = LOGGER.hasHandlers() or LOGGER.level or logging.root.level != logging.WARNING
     if is_configured:
         LOGGER.log(level, line, extra={"event": event, **fields}, stacklevel=2)
@@ -69,12 +67,12 @@ def log_links(line: str) -> None:
 
 @contextmanager
 def omit_repeats(event: str) -> Iterator[None]:
-    """Within the context, leave out lines of an event that differ from an earlier one only within parentheses."""
-    _logged_lines[event] = set()
+    """Within the context, leave out an event if it has been logged with the same fields."""
+    _logged_fields[event] = []
     try:
         yield
     finally:
-        del _logged_lines[event]
+        del _logged_fields[event]
 
 
 @contextmanager

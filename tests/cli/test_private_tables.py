@@ -148,7 +148,7 @@ def test_a_resumed_comparison_begins_no_second_ledger(decentral: Command, tmp_pa
     command = "speedup", "e.yaml", "--simulated", "--continue", "--out", "run"
     assert decentral(*command).code == 0
     for setting in ("seeds=[1]", "label=again"):
-        assert "run/00-dp-sgd/seed-0 has another run" in decentral(*command, "-s", setting).line
+        assert "run/00-dp-sgd/seed-0 has another run" in decentral(*command, "-s", setting).err
     assert len([*(tmp_path / "run").rglob("privacy.jsonl")]) == 1
     assert decentral(*command).code == 0
 
@@ -156,7 +156,7 @@ def test_a_resumed_comparison_begins_no_second_ledger(decentral: Command, tmp_pa
 def test_a_resumed_sweep_begins_no_second_ledger(decentral: Command, tmp_path: Path) -> None:
     command = "sweep", "e.yaml", "--simulated", "--continue", "--out", "run", "--cell", "0", "--no-report"
     assert decentral(*command, "-s", "sweep={batch_size: [4]}").code == 0
-    assert "has another run" in decentral(*command, "-s", "sweep={batch_size: [40]}").line
+    assert "has another run" in decentral(*command, "-s", "sweep={batch_size: [40]}").err
     for epsilon in (5, 9):  # the cell's own attempts are in its ledger
         assert decentral(*command, "-s", "sweep={batch_size: [4]}", "-s", f"algorithm.epsilon={epsilon}").code == 0
     assert len([*(tmp_path / "run").rglob("privacy.jsonl")]) == 1
@@ -174,7 +174,7 @@ def test_the_export_of_an_attempt_or_a_tuned_run_warns_too(decentral: Command, t
         decentral("speedup", *leaky, "--simulated", "--continue", "--out", "compared", "-s", f"rounds={rounds}")
     decentral("speedup", *noisy, "--simulated", "--tune", "-s", "tune={lr: [0.1]}", "--out", "tuned")
     for run in ("run.attempt-1", "run.attempt-2", "compared.attempt-1/00-dp-sgd/seed-0", "tuned/00-dp-sgd/seed-0"):
-        assert "the exported file is not private" in decentral("export", run).line
+        assert "the exported file is not private" in decentral("export", run, "--force").line
 
 
 def test_a_training_number_whose_separator_the_test_file_does_not_show(decentral: Command, tmp_path: Path) -> None:

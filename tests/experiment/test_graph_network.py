@@ -314,3 +314,8 @@ def test_trees_stand_for_ddp_in_the_comparison_of_a_script_on_a_graph() -> None:
     trees = list_defaults("{network: {name: ring, bandwidth: 1mbit}}")
     assert [variant.name for variant in trees] == ["tree-allreduce bits=16", "tree-allreduce"]
     assert all("ring" in variant.variables["DECENTRAL_TOPOLOGY"] for variant in trees)
+
+
+def test_the_method_of_a_script_is_known_by_its_options_in_any_order() -> None:
+    for method in ("TreeAllReduce(bits=16, every=2) on 2 trees", "TreeAllReduce(every=2, bits=16) on 2 trees"):
+        assert [variant.name for variant in choose_variants(method, "ring")] == ["tree-allreduce", "dsgd"]

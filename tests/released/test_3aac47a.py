@@ -10,7 +10,9 @@ import torch
 from decentral.config.registry import METHODS
 from decentral.experiment.api.results import RunResult
 from tests.cli.conftest import Command
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    last_evaluation,
+)
 
 RELEASED = Path(__file__).parent / "3aac47a"
 

@@ -13,7 +13,10 @@ from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
 from tests.cli.conftest import Command
 from tests.experiment.notices import COLUMNS, TARGETS, ignore
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    assert_opens_and_exports,
+    last_evaluation,
+)
 
 RELEASED = Path(__file__).parent / "4489214"
 RUNS = sorted(folder.name for folder in RELEASED.glob("run-*"))
@@ -118,11 +121,7 @@ def test_an_encoding_of_its_tables_refuses_a_comma_that_it_misread(tmp_path: Pat
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.long_except("run-gasloc", "run-numbered", "run-sa-srrw", "run-table")
 def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
-    run = RunResult(name)
-    assert run.curves["test_loss"][-1] == last_evaluation(RELEASED / name)["test_loss"]
-    assert run.model("average").state_dict().keys() == run.model(0).state_dict().keys()
-    done = decentral("export", name)
-    assert done.code == 0, done.err
+    assert_opens_and_exports(RELEASED, name, decentral, "test_loss")
 
 
 @pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn

@@ -5,13 +5,16 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 
 from decentral.experiment.api.results import RunResult
-from decentral.topology.auto.plan import Plan
 from tests.cli.conftest import Command
 from tests.integrations.loop.launchers import SUPERVISE, run
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    assert_is_reported,
+    assert_opens_and_exports,
+    assert_plan_is_read_whole,
+    assert_resumes_to_its_loss,
+)
 
 RELEASED = Path(__file__).parent / "527bf480"
 RUNS = ["run-overlapped", "run-powersgd", "run-ranks", "run-streaming"]
@@ -30,14 +33,7 @@ def assert_trained_on(folder: Path) -> None:
 @pytest.mark.parametrize("name", ["run-overlapped", "run-powersgd", "run-streaming"])
 @pytest.mark.usefixtures("copy")
 def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
-
-    assert done.code == 0, done.err
-    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
-    if "streaming" in name:  # streams depend on defaults that may improve
-        assert after["test_loss"] < 1.05 * before["test_loss"]
-    else:
-        assert after["test_loss"] == pytest.approx(before["test_loss"], abs=1e-3)
+    assert_resumes_to_its_loss(RELEASED, name, decentral, may_differ="streaming" in name)
     assert_trained_on(Path(name))
 
 
@@ -51,22 +47,16 @@ def test_a_run_on_nodes_of_two_ranks_trains_on(copy: Path, decentral: Command) -
 
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
-    result = RunResult(name)
-    assert result.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
-    assert result.model("average").state_dict().keys() == result.model(0).state_dict().keys()
-    done = decentral("export", name)
-    assert done.code == 0, done.err
+    assert_opens_and_exports(RELEASED, name, decentral)
 
 
 @pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
 def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
-    assert decentral("report", "run-streaming").code == 0
-    assert (copy / "run-streaming" / "report.html").is_file()
+    assert_is_reported("run-streaming", decentral)
 
 
 def test_a_plan_is_read_whole() -> None:
-    file = RELEASED / "run-streaming" / "plan.yaml"
-    assert Plan.read(file).model_dump(mode="json", exclude_unset=True) == yaml.safe_load(file.read_text())
+    assert_plan_is_read_whole(RELEASED / "run-streaming" / "plan.yaml")
 
 
 @pytest.mark.processes

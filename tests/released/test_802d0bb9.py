@@ -7,13 +7,17 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 
 from decentral.experiment.api.results import RunResult
 from decentral.experiment.api.sweeps import SweepResult
-from decentral.topology.auto.plan import Plan
 from tests.cli.conftest import Command
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    assert_is_reported,
+    assert_opens_and_exports,
+    assert_plan_is_read_whole,
+    assert_resumes_to_its_loss,
+    resume,
+)
 
 RELEASED = Path(__file__).parent / "802d0bb9"
 RUNS = ["run-auto", "run-overlap", "run-passes"]
@@ -22,14 +26,7 @@ RUNS = ["run-auto", "run-overlap", "run-passes"]
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
 def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
-
-    assert done.code == 0, done.err
-    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
-    if name != "run-overlap":  # streams depend on defaults that may improve
-        assert after["test_loss"] < 1.05 * before["test_loss"]
-    else:
-        assert after["test_loss"] == pytest.approx(before["test_loss"], abs=1e-3)
+    assert_resumes_to_its_loss(RELEASED, name, decentral, may_differ=name != "run-overlap")
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -38,9 +35,8 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
     before = RunResult(RELEASED / name)
     shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
 
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+    resume(name, decentral)
 
-    assert done.code == 0, done.err
     assert (copy / name / "checkpoints" / "round-00000040" / "manifest.json").is_file()
     after = RunResult(name)
     assert after.curves["round"][-1] == 40
@@ -54,25 +50,17 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
 def test_a_run_is_opened_and_exported(name: str, decentral: Command) -> None:
-    result = RunResult(name)
-    assert result.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
-    assert result.model("average").state_dict().keys() == result.model(0).state_dict().keys()
-    done = decentral("export", name)
-    assert done.code == 0, done.err
+    assert_opens_and_exports(RELEASED, name, decentral)
 
 
 @pytest.mark.parametrize("name", ["run-auto", "run-graphs"])
 @pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
 def test_a_run_or_a_sweep_is_reported(name: str, copy: Path, decentral: Command) -> None:
-    done = decentral("report", name)
-
-    assert done.code == 0, done.err
-    assert (copy / name / "report.html").is_file()
+    assert_is_reported(name, decentral)
 
 
 def test_a_plan_is_read_whole() -> None:
-    file = RELEASED / "run-auto" / "plan.yaml"
-    assert Plan.read(file).model_dump(mode="json", exclude_unset=True) == yaml.safe_load(file.read_text())
+    assert_plan_is_read_whole(RELEASED / "run-auto" / "plan.yaml")
 
 
 @pytest.mark.parametrize(

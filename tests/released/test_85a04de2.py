@@ -9,7 +9,11 @@ import pytest
 
 from decentral.experiment.api.results import RunResult
 from tests.cli.conftest import Command
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    assert_opens_and_exports,
+    assert_resumes_to_its_loss,
+    resume,
+)
 
 RELEASED = Path(__file__).parent / "85a04de2"
 RUNS = ["run-network", "run-streams", "run-trees"]
@@ -18,11 +22,7 @@ RUNS = ["run-network", "run-streams", "run-trees"]
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
 def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
-
-    assert done.code == 0, done.err
-    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
-    assert after["test_loss"] < 1.05 * before["test_loss"]  # quantizers may round differently today
+    assert_resumes_to_its_loss(RELEASED, name, decentral, may_differ=True)
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -34,9 +34,8 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
     before = RunResult(RELEASED / name)
     shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
 
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+    resume(name, decentral)
 
-    assert done.code == 0, done.err
     after = RunResult(name)
     assert after.curves["round"].tolist() == before.curves["round"].tolist()
     assert after.curves["test_loss"][-1] == pytest.approx(before.curves["test_loss"][-1], rel=0.05)
@@ -45,11 +44,7 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
 def test_a_run_is_opened_and_exported(name: str, decentral: Command) -> None:
-    result = RunResult(name)
-    assert result.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
-    assert result.model("average").state_dict().keys() == result.model(0).state_dict().keys()
-    done = decentral("export", name)
-    assert done.code == 0, done.err
+    assert_opens_and_exports(RELEASED, name, decentral)
 
 
 @pytest.mark.processes

@@ -6,12 +6,16 @@ import sys
 from pathlib import Path
 
 import pytest
-import yaml
 
 from decentral.experiment.api.results import RunResult
-from decentral.topology.auto.plan import Plan
 from tests.cli.conftest import Command
-from tests.released.evaluations import last_evaluation
+from tests.released.stored_runs import (
+    assert_is_reported,
+    assert_opens_and_exports,
+    assert_plan_is_read_whole,
+    assert_resumes_to_its_loss,
+    resume,
+)
 
 RELEASED = Path(__file__).parent / "d10f0dc2"
 RUNS = ["run-combined", "run-scheduled", "run-streaming", "run-streaming-diloco"]
@@ -20,14 +24,7 @@ RUNS = ["run-combined", "run-scheduled", "run-streaming", "run-streaming-diloco"
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.usefixtures("copy")
 def test_a_run_resumes_from_its_last_checkpoint(name: str, decentral: Command) -> None:
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
-
-    assert done.code == 0, done.err
-    before, after = last_evaluation(RELEASED / name), last_evaluation(Path(name))
-    if "streaming" in name:  # streams depend on defaults that may improve
-        assert after["test_loss"] < 1.05 * before["test_loss"]
-    else:
-        assert after["test_loss"] == pytest.approx(before["test_loss"], abs=1e-3)
+    assert_resumes_to_its_loss(RELEASED, name, decentral, may_differ="streaming" in name)
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -36,9 +33,8 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
     before = RunResult(name).curves
     shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
 
-    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+    resume(name, decentral)
 
-    assert done.code == 0, done.err
     assert (copy / name / "checkpoints" / "round-00000040" / "manifest.json").is_file()
     after = RunResult(name).curves
     assert after["round"][-1] == 40
@@ -53,23 +49,17 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
 
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
-    run = RunResult(name)
-    assert run.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
-    assert run.model("average").state_dict().keys() == run.model(0).state_dict().keys()
-    done = decentral("export", name)
-    assert done.code == 0, done.err
+    assert_opens_and_exports(RELEASED, name, decentral)
 
 
 @pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
 def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
-    assert decentral("report", "run-streaming").code == 0
-    assert (copy / "run-streaming" / "report.html").is_file()
+    assert_is_reported("run-streaming", decentral)
 
 
 @pytest.mark.parametrize("name", ["loop-plan.yml", "run-streaming/plan.yaml"])
 def test_a_plan_is_read_whole(name: str) -> None:
-    plan = Plan.read(RELEASED / name)
-    assert plan.model_dump(mode="json", exclude_unset=True) == yaml.safe_load((RELEASED / name).read_text())
+    assert_plan_is_read_whole(RELEASED / name)
 
 
 @pytest.mark.processes

@@ -153,7 +153,7 @@ class ScheduledStreams(StreamMixer):
         elif state.timer is not None and await state.timer.end_step(peer, x.device):
             times = await state.timer.agree(peer, x.device, self.streams)
             pace = choose_pace(times, self.streams, self.outer_momentum)
-            peer.announce("schedule", describe_choice(pace, times, turn + 1))
+            peer.announce("schedule", describe_choice(pace, times, turn + 1), **pace._asdict())
             self._set_pace(state, x, peer, pace, turn + 1)
 
     async def _begin_turn(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:

@@ -28,7 +28,7 @@ from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
 from decentral.experiment.simulation import configure_torch
 from decentral.experiment.sweep.cells import Cell, list_cells
 from decentral.experiment.sweep.folder import CELLS_FOLDER, PlannedCell, SweepFolder, hold_lock
-from decentral.experiment.sweep.parallelism import find_parallel_keys
+from decentral.experiment.sweep.parallelism import find_parallel_keys, name_curves
 from decentral.experiment.sweep.stale_cells import list_cells_to_run
 from decentral.experiment.sweep.workers import Devices, Work, count_devices, run_all
 from decentral.experiment.tasks.task import build_task
@@ -197,11 +197,23 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
     if not reports:
         return None
     folder.write_outcome(cell)
-    experiment = cells[index].experiment
-    runs = ((each.values, flatten_record(each.experiment.model_dump(mode="json"))) for each in cells)
-    if find_parallel_keys(runs) and (request.simulated or not has_local_data(experiment)):
-        folder.write_outcome(cell, noise=_estimate_noise(experiment))
+    if request.simulated or not has_local_data(cells[index].experiment):
+        folder.write_outcome(cell, noise=_find_noise(folder, cells, index))
     return folder
+
+
+def _find_noise(folder: SweepFolder, cells: Sequence[Cell], index: int) -> float | None:
+    """Return a cell's gradient noise if the sweep has curves, from another cell of the same curves if one has it."""
+    runs = [(cell.values, flatten_record(cell.experiment.model_dump(mode="json"))) for cell in cells]
+    parallel_keys = find_parallel_keys(runs)
+    if not parallel_keys:
+        return None
+    names = [name_curves(*run, parallel_keys) for run in runs]
+    for planned, name in zip(folder.plan.cells, names, strict=True):
+        outcome = folder.read_outcome(planned) if name == names[index] else None
+        if outcome is not None and outcome.noise is not None:
+            return outcome.noise
+    return _estimate_noise(cells[index].experiment)
 
 
 def _estimate_noise(experiment: Experiment) -> float | None:

@@ -22,8 +22,8 @@ from decentral.experiment.sweep.parallelism import (
     Parallelism,
     find_parallel_keys,
     is_comparable,
+    name_curves,
     read_parallelism,
-    read_problem,
 )
 
 CRITICAL_EFFICIENCY = 0.5
@@ -92,8 +92,7 @@ def find_saturations(points: Sequence[Point], noises: Mapping[str, float]) -> li
     varied = find_parallel_keys((point.values, point.settings) for point in points)
     groups: dict[str, list[Point]] = {}
     for point in points:
-        others = [value for key, value in point.values.items() if key not in varied]
-        groups.setdefault(repr([others, read_problem(point.settings)]), []).append(point)
+        groups.setdefault(name_curves(point.values, point.settings, varied), []).append(point)
     saturations = []
     for group in groups.values():
         runs = {read_parallelism(point.settings): point for point in group}

@@ -5,18 +5,14 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config import Algorithm, Experiment, Method
-from decentral.config.earlier_defaults import list_earlier_defaults, list_implied_options, list_kept_options
+from decentral.config.earlier_defaults import list_earlier_defaults, list_kept_options
 from decentral.experiment.results.run_folder import has_earlier_defaults
 
 
 def keep_run_defaults(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
     """Return the experiment with the earlier defaults that its own method has had in a run's stored `settings`."""
-    stored = settings.get("algorithm", {})
-    kept = list_kept_options(experiment.algorithm.model_dump(), stored)
-    # Where the user now asks for another value than the run has recorded, the resume is refused.
-    given = experiment.algorithm.model_fields_set - list_implied_options(stored).keys()
-    kept = {key: value for key, value in kept.items() if key not in given}
-    return experiment.model_copy(update={"algorithm": experiment.algorithm.model_copy(update=kept)})
+    kept = list_kept_options(experiment.algorithm.model_dump(), settings.get("algorithm", {}))
+    return experiment.model_copy(update={"algorithm": _fill_unset(experiment.algorithm, kept)})
 
 
 def keep_comparison_defaults(experiment: Experiment, folder: Path | None) -> Experiment:
@@ -40,5 +36,10 @@ def _change_entry(entry: Method) -> Method:
 
 
 def _set_earlier_defaults(section: Algorithm) -> Algorithm:
-    earlier = list_earlier_defaults(section.model_dump())
-    return section.model_copy(update={key: earlier[key] for key in earlier.keys() - section.model_fields_set})
+    return _fill_unset(section, list_earlier_defaults(section.model_dump()))
+
+
+def _fill_unset(section: Algorithm, options: Mapping[str, Any]) -> Algorithm:
+    """Return a section with those `options` that the user has not given. Stored settings spell that as null."""
+    given = section.model_dump(exclude_unset=True, exclude_none=True)
+    return section.model_copy(update={key: value for key, value in options.items() if key not in given})

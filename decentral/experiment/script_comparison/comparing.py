@@ -35,6 +35,7 @@ from decentral.experiment.script_comparison.variants import (
     Variant,
     choose_ddp_variants,
     choose_variants,
+    name_default_variant,
 )
 from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.measurement.step_log import Measurement
@@ -270,9 +271,9 @@ class ScriptComparer:
 
 def _choose_baseline(variants: Sequence[ScriptVariant], *, is_on_graph: bool) -> ScriptVariant | None:
     """Return the first variant that trains by DDP or stands for it, or else the first of all; None without variants."""
-    for prefix in (TREES_FOR_DDP, DDP) if is_on_graph else (DDP,):
+    for name in (TREES_FOR_DDP, DDP) if is_on_graph else (DDP,):
         for variant in variants:
-            if variant.method.startswith(prefix):
+            if name_default_variant(variant.method) == name:
                 return variant
     return variants[0] if variants else None
 

@@ -12,6 +12,7 @@ from decentral.config.strict_yaml import parse_yaml
 from decentral.config.values import RefusedError, one_line
 from decentral.errors import ConfigError, suggest_name
 from decentral.experiment.preparation.graph_baselines import DDP_BITS, TREES
+from decentral.integrations.loop.arguments.method_description import read_options
 from decentral.integrations.loop.arguments.overrides import (
     ALGORITHM,
     RATE,
@@ -23,9 +24,10 @@ from decentral.integrations.loop.arguments.overrides import (
 
 SCRIPT = "script"
 """Name of the variant that changes nothing."""
-DDP = "DDP("
-TREES_FOR_DDP = f"TreeAllReduce(bits={DDP_BITS}"
-"""How the descriptions of `ddp` begin, and of the method that stands for it where the graph is the network."""
+DDP = "ddp"
+TREES_FOR_DDP = f"{TREES} bits={DDP_BITS}"
+"""Names of the default variant that trains by DDP, and of the one that stands for it where the graph is the network."""
+DSGD = "dsgd"
 KEYS = {"algorithm": ALGORITHM, "topology": TOPOLOGY, "lr": RATE}
 """The environment variable for each key of a variant's mapping."""
 _CHECKS: dict[str, Callable[[Any], object]] = {
@@ -110,21 +112,29 @@ def choose_variants(method: str, graph: GraphName = None) -> list[Variant]:
         method: the script's own method as `decentral.wrap` describes it; empty if it is not known.
         graph: the topology whose edges are the only links, if there is one. `tree-allreduce` then takes DDP's place.
     """
-    variants = {DDP: Variant("ddp", {ALGORITHM: "ddp"})}
+    variants = [Variant(DDP, {ALGORITHM: DDP})]
     if graph is not None:
-        variants = {
-            TREES_FOR_DDP: _build_trees(f"{TREES} bits={DDP_BITS}", graph, bits=DDP_BITS),
-            "TreeAllReduce()": _build_trees(TREES, graph),
-        }
-    variants["DSGD("] = Variant("dsgd", {ALGORITHM: "dsgd"})
-    return [variant for prefix, variant in variants.items() if not method.startswith(prefix)]
+        variants = [_build_trees(TREES_FOR_DDP, graph, bits=DDP_BITS), _build_trees(TREES, graph)]
+    variants.append(Variant(DSGD, {ALGORITHM: DSGD}))
+    return [variant for variant in variants if variant.name != name_default_variant(method)]
+
+
+def name_default_variant(method: str) -> str | None:
+    """Return the name of the default variant that trains by a method, given as `decentral.wrap` describes it."""
+    options = read_options(method)
+    name = options.pop("name")
+    if name == "TreeAllReduce" and options.get("bits") == DDP_BITS:
+        return TREES_FOR_DDP
+    if name == "TreeAllReduce" and not options:
+        return TREES
+    return {"DDP": DDP, "DSGD": DSGD}.get(name)
 
 
 def choose_ddp_variants(method: str) -> list[Variant]:
     """Return the default variant for a script that builds its own DDP: with the hook if it has none, else without."""
-    if method.startswith(DDP):
+    if name_default_variant(method) == DDP:
         return [Variant(f"{TREES} bits=auto", {ALGORITHM: _format({"name": TREES, "bits": "auto"})})]
-    return [Variant("ddp", {ALGORITHM: "ddp"})]
+    return [Variant(DDP, {ALGORITHM: DDP})]
 
 
 def _build_trees(name: str, graph: GraphName, **options: int) -> Variant:

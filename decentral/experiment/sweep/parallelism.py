@@ -4,7 +4,7 @@ A sweep with such a key estimates the gradient noise, and its report has the cur
 are given by dotted key, as `flatten_record` of `results/pooling.py` returns them.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from itertools import combinations
 from typing import Any, NamedTuple
 
@@ -43,6 +43,12 @@ def find_parallel_keys(runs: Iterable[tuple[Settings, Settings]]) -> set[str]:
         if len(differing) == 1 and size != other_size and problem == other_problem:
             keys.add(differing[0])
     return keys - {SCALING}
+
+
+def name_curves(values: Settings, settings: Settings, parallel_keys: Collection[str]) -> str:
+    """Return a text that is the same for the runs of one set of curves, which share their gradient noise."""
+    others = [value for key, value in values.items() if key not in parallel_keys]
+    return repr([others, read_problem(settings)])
 
 
 def is_comparable(settings: Settings) -> bool:

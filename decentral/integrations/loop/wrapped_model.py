@@ -23,7 +23,7 @@ from decentral.integrations.loop.optimizers.inner_optimizers import find_base_op
 from decentral.integrations.loop.optimizers.plateau import CommonMetric
 from decentral.integrations.loop.state.distributed_checkpoint import CheckpointHooks
 from decentral.integrations.loop.state.saved_state import StateSaver
-from decentral.integrations.loop.state.votes import SaveVotes, vote_between_steps
+from decentral.integrations.loop.state.votes import Votes
 from decentral.integrations.loop.watch.lone_parameters import LoneParameters
 from decentral.integrations.loop.watch.script_hooks import ScriptHooks
 from decentral.integrations.loop.watch.watcher import Watcher
@@ -73,7 +73,7 @@ class WrappedModel:
             self.buffers = "local"
         self.average = ModelAverage(self.world, self.watcher, self.optimizer, self.buffers, self.matching)
         self.saver = StateSaver(self.world, self.watcher, self.plan)
-        self._save_votes = SaveVotes(self.world, self.driver.coordination, self.replica)
+        self._votes = Votes(self.world, self.replica)
         self.hooks = ScriptHooks(
             self.watcher, self.optimizer, self.plan.description, self.lone, self._keep_held_average
         )
@@ -150,11 +150,8 @@ class WrappedModel:
         node = self.replica.node
         if not (node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives):
             return False
-        steps = self.replica.step_count
-        coordination = self.driver.coordination
-        is_patient = not self._has_saved_alone
-        votes = vote_between_steps(self.world, coordination, "decentral.state_dict", steps, is_patient=is_patient)
-        self._has_saved_alone = votes is None
+        step = None if self._has_saved_alone else self.replica.step_count
+        self._has_saved_alone = self._votes.count_between_steps("decentral.state_dict", step) is None
         return self._has_saved_alone
 
     def is_called_by_all(self, call: str) -> bool:
@@ -164,7 +161,7 @@ class WrappedModel:
         elif self.optimizer.loop.is_behind:
             return True  # the average will tell that this node is alone
         else:
-            is_by_all = self._save_votes.do_all_come(call, self.average.position)
+            is_by_all = self._votes.do_all_come(call, self.average.position)
         if not is_by_all and not self._has_told_of_lone_save:
             self._has_told_of_lone_save = True
             line = f"node {self.world.rank} calls {call} without the others, so it saves its own model and optimizer; "

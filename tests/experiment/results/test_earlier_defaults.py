@@ -9,10 +9,13 @@ import pytest
 
 import decentral
 from decentral.config.earlier_defaults import spell_as_earlier
+from decentral.config.loading import validate_sections
 from decentral.config.options import method_section
 from decentral.errors import ConfigError
 from decentral.experiment.launching.speedup import simulate_speedup
 from decentral.experiment.launching.sweep import SweepRequest, run_cell
+from decentral.experiment.results.earlier_defaults import keep_comparison_defaults, keep_run_defaults
+from decentral.experiment.results.run_folder import format_start
 
 RELEASED = Path(__file__).parents[2] / "released" / "85a04de2"
 COMPARISON = """
@@ -78,6 +81,21 @@ def test_so_do_the_missing_cells_of_a_sweep(is_earlier: bool, tmp_path: Path) ->
     for index in 0, 1:
         run_cell(request, index)
     assert read_options(out) == 2 * (EARLIER if is_earlier else TODAY)
+
+
+@pytest.mark.parametrize(
+    ("given", "kept"), [({"outer_momentum": None}, ("auto", 1)), ({"max_slowdown": 12}, ("auto", 12))]
+)
+def test_runs_and_comparisons_agree_on_what_the_user_has_given(
+    given: dict[str, Any], kept: tuple[Any, int], tmp_path: Path
+) -> None:
+    """A run dropped a given `max_slowdown: 12`, and a comparison took null for a given value."""
+    (tmp_path / "started.json").write_text(format_start(has_earlier_defaults=True))
+    experiment = validate_sections(algorithm={"name": "streaming", **given})
+    run = keep_run_defaults(experiment, {"algorithm": {"name": "streaming", "outer_momentum": None}})
+    for resumed in run, keep_comparison_defaults(experiment, tmp_path):
+        options = resumed.algorithm.model_dump()
+        assert (options["outer_momentum"], options["max_slowdown"]) == kept
 
 
 def test_a_digest_describes_earlier_defaults_as_the_release_did() -> None:

@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -11,6 +12,7 @@ from decentral.experiment.launching.sweep import SweepRequest, run_cell
 from decentral.experiment.report.estimates import Estimate
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.saturation import Curve
+from decentral.experiment.scoring.gradient_noise import GradientNoise
 from tests.cli.conftest import Command
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
@@ -69,6 +71,14 @@ def test_a_sweep_of_batches_and_delays_has_both_speedups_and_the_estimate(decent
     assert "The learning rate is not tuned for each cell" in printed
     assert "estimated critical size" in (folder / "report.html").read_text()
     assert (folder / "report-files" / "table-critical-sizes.tex").exists()
+
+
+def test_the_cells_of_a_curve_share_one_estimate(tmp_path: Path) -> None:
+    estimates = [GradientNoise(256, ratio) for ratio in (5, 7, 9, 11)]
+    with patch("decentral.experiment.launching.sweep.estimate_gradient_noise", side_effect=estimates) as estimate:
+        report = read_joint_report([run_sweep(tmp_path, rounds=2, sweep={"nodes": [1, 2], "batch_size": [4, 8]})])
+    assert estimate.call_count == 2
+    assert [*report.noises.values()] == [5, 5, 7, 7]
 
 
 def test_curves_begin_at_the_smallest_run_that_arrives_and_need_no_estimate(

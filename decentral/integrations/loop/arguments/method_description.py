@@ -61,7 +61,7 @@ def find_difference(saved: str, description: str, method: object) -> Difference 
     if saved_call.name != current_call.name:
         return Difference("algorithm", saved_call.name, current_call.name)
     if method is not None:
-        implied = {key: repr(value) for key, value in list_implied_options(_read_options(saved_call)).items()}
+        implied = {key: repr(value) for key, value in list_implied_options(read_options(saved)).items()}
         kept = {key: repr(getattr(method, key)) for key in find_kept_options(saved, method)}
         difference = next(_compare_options(saved_call.options | implied | kept, method, "algorithm"), None)
         if difference is not None:
@@ -73,14 +73,15 @@ def find_difference(saved: str, description: str, method: object) -> Difference 
 
 def find_kept_options(saved: str, method: object) -> dict[str, Any]:
     """Return the options that `method` leaves unset, and takes over from the saved description of an earlier run."""
-    saved_call = _parse(saved)
-    if saved_call.name != type(method).__name__:
+    options = read_options(saved)
+    if options["name"] != type(method).__name__:
         return {}
-    return list_kept_options(vars(method) | {"name": saved_call.name}, _read_options(saved_call))
+    return list_kept_options(vars(method) | {"name": options["name"]}, options)
 
 
-def _read_options(call: _Call) -> dict[str, Any]:
-    """Return the name and the options of a description; an option that is no Python literal stays text."""
+def read_options(description: str) -> dict[str, Any]:
+    """Return the options of a description, and its class as `name`; an option that is no Python literal stays text."""
+    call = _parse(description)
     options: dict[str, Any] = dict(call.options)
     for key, text in call.options.items():
         with PARSER_LOCK, suppress(ValueError, SyntaxError):

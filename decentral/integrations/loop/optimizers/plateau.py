@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
-from decentral.integrations.loop.state.votes import SaveVotes
+from decentral.integrations.loop.state.votes import Votes
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.plateau_metric import register_metric_choice, remove_metric_choice
 from decentral.runtime.coordination.reports import Position
@@ -35,7 +35,7 @@ class CommonMetric:
         self._replica = watcher.replica
         self._coordination = watcher.replica.driver.coordination
         self._loop = optimizer.loop
-        self._votes = SaveVotes(world, self._coordination, watcher.replica, "metric")
+        self._votes = Votes(world, watcher.replica, "metric")
         has_own_models = world.size > 1 and not watcher.replica.is_plain
         self._optimizers = list_nested_optimizers(optimizer) if has_own_models else []
         for nested in self._optimizers:

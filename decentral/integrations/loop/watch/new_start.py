@@ -27,7 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
-from decentral.integrations.loop.state.votes import Vote, vote_between_steps, vote_in_step
+from decentral.integrations.loop.state.votes import Vote, Votes
 from decentral.integrations.loop.watch.first_gradient import fingerprint
 from decentral.integrations.loop.watch.load_detection import Load, LoadDetector
 from decentral.integrations.loop.watch.weight_copies import find_weight_copies
@@ -66,7 +66,7 @@ class NewStart:
 
     def __post_init__(self) -> None:
         self.model = self.replica.model
-        self.coordination = self.replica.driver.coordination
+        self._votes = Votes(self.world, self.replica)
         self.detector = LoadDetector(self.model)
         self.can_be_stale = self.replica.has_memory or self.replica.needs_one_start or self.replica.is_asynchronous
         self._is_first = self.can_be_stale
@@ -233,7 +233,7 @@ class NewStart:
             return is_stale and self._run_between_rounds(partial(self.model.write_weights, weights), self._can_withdraw)
         vote = Vote(self.world.rank, is_changed, is_stale, self._can_withdraw, repr(fingerprint(weights)))
         with self.replica.report_wait(), self.replica.commit():
-            votes = vote_in_step(self.world, self.coordination, self.replica.step_count, vote)
+            votes = self._votes.gather_in_step(vote)
         if not self.world.ranks.any("a step", votes is None):
             assert votes is not None
             return self._restart_together(votes, weights)
@@ -260,7 +260,7 @@ class NewStart:
             self._follow_alone(weights)
         step = 0 if self.is_in_loop() else self.replica.step_count  # in a loop, ranks' steps cannot be compared
         call = "its first step after a load"
-        stale_nodes = vote_between_steps(self.world, self.coordination, call, step, says_yes=is_stale)
+        stale_nodes = self._votes.count_between_steps(call, step, says_yes=is_stale)
         if stale_nodes:
             self.replica.node.guard.forget()
             with suppress(ExcludedNodeError, LostMeetingError):  # the node restarts without those that are missing

@@ -309,5 +309,5 @@ def test_a_method_without_memory_keeps_what_is_loaded_after_its_round_has_commun
         assert loop.wrapped.replica.origin == 0
         assert loop.wrapped.state_dict()["weights"] is None
 
-    with patch.object(new_start, "vote_in_step", None):
+    with patch.object(new_start.Votes, "gather_in_step", None):
         in_sessions(work, 2)
