@@ -1,7 +1,7 @@
 """The one way from text to a table: `split_table` gives its cells, and `find_layout` its titles and its header.
 
-CleverCSV finds the separator, and `csv` splits the lines. `tests/config/test_text_layout.py` has the ordinary files
-that libraries misread, for which the other rules are here.
+CleverCSV chooses among the separators that fit a text, and `csv` splits the lines. `tests/config/test_text_layout.py`
+has the ordinary files that libraries misread, for which the other rules are here.
 """
 
 import csv
@@ -28,7 +28,7 @@ _SAMPLE_LINES = 50
 _LINE_END = 200  # characters from either end of a long line: CleverCSV's time grows with the square of a word's length
 _COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A|[A-Z/0]+[!?]))""")  # not Excel's #N/A, #DIV/0! or #NAME?
 _QUOTED = re.compile(r'(?<![^\s;|,])"(?:[^"]|"")*"(?![^\s;|,])')
-_HAS_FIELDS = re.compile(r"[\t;|]| [^ ]+ ")  # one space is not enough: `Player 1,55`
+_HAS_FIELDS = re.compile(r"[\t;|]| [^ ]+ ")
 _TRAILING_COMMENT = re.compile(rb"#(?![Nn]/[Aa]).*")
 
 
@@ -98,26 +98,51 @@ def read_lines(content: bytes) -> Iterator[str]:
 
 
 def _find_separator(content: bytes) -> str | None:
-    """Return the separator that CleverCSV finds in the first lines; None for blanks, and for one column."""
-    from clevercsv import Detector  # only those who read a table wait for it
-
+    """Return the separator of the first lines; None for blanks, and for one column."""
     lines = _sample_lines(content)
-    # Offered the space too, it splits `380 Mbit/s;71 Mbit/s` there. So blanks separate unless most lines have its sign.
-    dialect = Detector().detect("\n".join(lines), SEPARATORS)
-    if dialect is None or not dialect.delimiter or 2 * sum(dialect.delimiter in line for line in lines) < len(lines):
-        return None
-    return dialect.delimiter
+    signs = _list_fitting_signs(lines)
+    if len(signs) < 2:
+        return signs[0] if signs else None
+    from clevercsv import Detector  # its import takes longer than most tables take to read
+
+    lines = [f"{line[:_LINE_END]} {line[-_LINE_END:]}" if len(line) > 2 * _LINE_END else line for line in lines]
+    dialect = Detector().detect("\n".join(lines).replace("\0", ""), signs)  # it refuses NUL
+    return dialect.delimiter if dialect is not None and dialect.delimiter else signs[0]
+
+
+def _list_fitting_signs(lines: Sequence[str]) -> list[str]:
+    """Return the separators that most lines have; if some give all lines equally many fields, only these.
+
+    The space is never among them, since CleverCSV would split `380 Mbit/s;71 Mbit/s` there.
+    """
+    body = lines[1:] if len(lines) > 2 else lines  # the first line may be a title
+
+    def is_even(sign: str | None) -> bool:
+        widths = {len(line.split(sign)) for line in body}
+        return len(widths) == 1 and widths != {1}
+
+    signs = [sign for sign in SEPARATORS if lines and 2 * sum(sign in line for line in lines) >= len(lines)]
+    even = [*filter(is_even, signs)]
+    if signs == ["|"] and not even and " " in lines[0] and is_even(None):  # lists within cells, such as `Drama|Comedy`
+        return []
+    return even or signs
 
 
 def _sample_lines(content: bytes) -> list[str]:
-    """Return the first lines, without the commas that mislead CleverCSV: in `1 "Doe, J." 2`, and in `0 1 0,5`."""
+    """Return the first lines, without the commas that separate nothing: in `1 "Doe, J." 2`, and in `0 1 0,5`."""
     head = "".join(islice(filter(str.strip, read_lines(content)), _SAMPLE_LINES))
-    head = head.replace("\0", "")  # which CleverCSV refuses
     lines = [line.strip(" ") for line in _QUOTED.sub("text", head).splitlines()]
-    lines = [f"{line[:_LINE_END]} {line[-_LINE_END:]}" if len(line) > 2 * _LINE_END else line for line in lines]
     if not all(is_number(field) for field in re.split(r"[\s;|]", " ".join(lines)) if "," in field.rstrip(",")):
         return lines
-    return [re.sub(r",(?=\d)", "", line) if _HAS_FIELDS.search(line) else line for line in lines]
+
+    def has_other_separator(line: str) -> bool:
+        if _HAS_FIELDS.search(line):
+            return True
+        # One space may be part of a name, as in `Player 1,55`, unless it also separates numbers or the header.
+        has_spaced_header = "," not in lines[0] and lines[0].count(" ") == 1
+        return " " in line and (has_spaced_header or all(map(is_number, line.split())))
+
+    return [re.sub(r",(?=\d)", "", line) if has_other_separator(line) else line for line in lines]
 
 
 def split_rows(content: bytes, separator: str | None) -> Iterator[Row]:

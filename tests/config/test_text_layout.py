@@ -1,6 +1,7 @@
 """Texts are split into cells, and each rule of ours has an ordinary file that CleverCSV alone misreads."""
 
 import csv
+import sys
 
 import pytest
 from clevercsv import Detector
@@ -24,6 +25,7 @@ def split(text, **options):
         ("name,score\nPlayer 1,55\nPlayer 2,31\n", ["Player 2", "31"]),
         ("0 1\n1 2\n2\t3\n", ["2", "3"]),
         ("Measured by Ann, Bob; and Eve\n0,1\n1,2\n", ["1", "2"]),
+        ("from|to\nSource: our own runs\nSan Jose del Monte|T1\n", ["San Jose del Monte", "T1"]),
         ("a | b\n1 | 2\n", ["1", "2"]),
         ('a,b\n1,"u, v"', ["1", "u, v"]),
         ("a,b\n1,u\0\n2,v w\n3\n", ["3"]),
@@ -42,12 +44,25 @@ def test_short_and_ragged_tables_are_split(text, last_row):
         ("0 1 0,5\n1 2 0,25\n", SEPARATORS, None),  # decimal commas between spaces
         ("4,727,455\tred\n8,977,647\tblue\n", SEPARATORS, "\t"),  # thousands, copied from a spreadsheet
         ('1 "Doe, John" 2\n3 "Roe, Ann" 4\n', SEPARATORS, None),  # R's write.table
+        ("9,64 -4,14\n1,5 2,25\n", SEPARATORS, None),  # and with decimal commas, in two columns
+        ("town rain\nBern 13,1\nOslo 7,25\n", SEPARATORS, None),
+        ("15 c\n15 a|c|d\n9 c\n38 a|b\n", SEPARATORS, None),  # lists of tags
+        ("a|c|d,a/b.png,C:\\a\\\na|b,http://x.org/a?b=1,a/b.png\n", SEPARATORS, ","),
+        ("Doe, Mr. John\t1\nRoe, Mrs. Ann (Bo Li)\t1\n", SEPARATORS, "\t"),  # names, copied from a spreadsheet
     ],
 )
 def test_separators_that_clevercsv_alone_misses(text, offered, separator):
     assert split_table(text).separator == separator
     found = Detector().detect(text, offered)
     assert found is None or (found.delimiter or None) != separator
+
+
+def test_clevercsv_is_asked_only_if_two_separators_fit(monkeypatch):
+    """Its import made a small table take 25 times as long."""
+    assert split("1,\t2,\t3\n4,\t5,\t6\n")[-1] == ["4", "5", "6"]
+    monkeypatch.setitem(sys.modules, "clevercsv", None)
+    for text in ("a,b\n1,2\n", "a;b\n1,5;2\n3;4\n", "a b\n1 2\n", "name\tage\nDoe, J.\t3\n"):
+        assert len(split(text)[-1]) == 2
 
 
 @for_each_row(

@@ -36,7 +36,7 @@ def list_readers(text: str, quantity: Quantity, folder: Path) -> list[Callable[[
     ("text", "quantity", "meant"),
     [
         ("100Mbps", RATES, 1e8),
-        ("100mbit", RATES, 1e8),  # a tenth of a bit to Pint and QuantiPhy
+        ("100mbit", RATES, 1e8),
         ("1gbit", RATES, 1e9),
         ("1,5\N{NO-BREAK SPACE}Gb/s", RATES, 1.5e9),
         ("10 MB/s", RATES, 8e7),
@@ -83,3 +83,10 @@ def test_sizes_and_counts() -> None:
 def test_a_flag_needs_a_unit_and_keeps_its_bounds(text: str, told: str) -> None:
     with pytest.raises(ConfigError, match=f"^--link {text}: must be a bandwidth .*{told}"):
         parse_option("--link", text, RATES, least=8e3)
+
+
+def test_pint_misreads_the_bandwidths_of_tc_and_of_data_sheets() -> None:
+    """If it learns to read them, as the first test does, our parser may go."""
+    read = pytest.importorskip("pint").UnitRegistry().Quantity
+    assert read("100mbit").to("bit").magnitude == pytest.approx(0.1)
+    assert not read("1.5 Gb/s").is_compatible_with("bit/s")  # gilberts per second

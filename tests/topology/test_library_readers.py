@@ -6,9 +6,11 @@ If a library learns to read its files, this test fails, and the parser may go.
 import json
 import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import networkx as nx
+import pandas as pd
 import pydot
 import pytest
 
@@ -30,11 +32,15 @@ def read_node_links(path: Path) -> nx.Graph:
     return nx.node_link_graph(document | {"edges": document["links"]})
 
 
+def read_matrix(path: Path) -> nx.Graph:
+    return nx.from_pandas_adjacency(pd.read_csv(path, index_col=0, sep=None, engine="python"))
+
+
 def is_path_of_three(read: Callable[[Path], nx.Graph], path: Path) -> bool:
     try:
         with warnings.catch_warnings(action="ignore"):
             graph = read(path)
-    except (TypeError, ValueError, nx.NetworkXError):
+    except (TypeError, ValueError, KeyError, nx.NetworkXError):
         return False
     return nx.is_isomorphic(nx.Graph(graph), nx.path_graph(3))
 
@@ -47,6 +53,9 @@ def is_path_of_three(read: Callable[[Path], nx.Graph], path: Path) -> bool:
         ("printed.txt", "[(0, 1), (1, 2)]\n", nx.read_edgelist),
         ("arrows.txt", "0 -> 1\n1 -> 2\n", nx.read_edgelist),
         ("grid.adjlist", "# a.py\n# GMT Mon\n#\n(0, 0) (0, 1)\n(0, 1) (0, 2)\n(0, 2)\n", nx.read_adjlist),
+        ("excel.adjlist", "a,b,c\nb,,\nc,,\n", partial(nx.read_adjlist, delimiter=",")),  # pads ragged rows
+        ("triangle.csv", ",a,b,c\na,,1,\nb,,,1\nc,,,\n", read_matrix),  # empty cells become edges
+        ("numbered.csv", ",0,1,2\n0,0,1,0\n1,1,0,1\n2,0,1,0\n", read_matrix),  # as pandas itself saves it
         ("d3.json", json.dumps(D3), read_node_links),
         ("cluster.dot", "graph { subgraph cluster_site { a -- b } b -- c }", read_dot),
         ("ports.dot", "graph { a -- b:eth0; b:eth1 -- c }", read_dot),
