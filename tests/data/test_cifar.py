@@ -191,3 +191,9 @@ def test_cifar10_is_standardized_per_channel(tmp_path):
     torch.testing.assert_close(inputs.mean(dim=(0, 2, 3)), torch.zeros(3).double(), rtol=0, atol=1e-5)
     deviation = inputs.std(dim=(0, 2, 3), correction=0)
     torch.testing.assert_close(deviation, torch.tensor([1.0, 1, 0]).double(), rtol=0, atol=1e-5)  # one value only
+
+
+def test_transposed_images_are_read_from_a_pickle_of_protocol_5() -> None:
+    """That is the default of Python 3.14, and the file was called damaged."""
+    images = np.arange(48, dtype=np.uint8).reshape(2, 3, 2, 4).transpose(0, 2, 3, 1)
+    assert np.array_equal(read_pickled_data(pickle.dumps(images, 5)), images)

@@ -55,9 +55,12 @@ class _NumericArray(np.ndarray[Any, Any]):
         super().__setstate__((1, shape, kind.dtype, by_columns, content))
 
 
-def _build_array(content: Any, kind: _NumericType, shape: Any = (), order: Any = "C") -> Any:
+def _build_array(content: Any, kind: _NumericType, shape: Any = (), order: Any = "C", axes: Any = None) -> Any:
     content = content.encode("latin-1") if isinstance(content, str) else content
-    return np.frombuffer(content, kind.dtype).reshape(shape, order=order)
+    flat = np.frombuffer(content, kind.dtype)
+    if axes is not None:  # protocol 5 keeps a transposed array in the order of its memory
+        return flat.reshape(shape).transpose(axes)
+    return flat.reshape(shape, order=order)
 
 
 _ALLOWED: dict[tuple[str, str], Any] = {
