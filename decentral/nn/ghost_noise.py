@@ -16,9 +16,10 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from decentral.patches.torch_names import ConvBase, NormBase
+from decentral.patches.torch_names import NormBase
 
 _NORMS = (NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
+_CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)
 _CHANNELS_LAST = (nn.Linear, nn.LayerNorm, nn.RMSNorm)
 
 
@@ -106,7 +107,7 @@ def _apply_noise(noise: GhostNoise, layer: nn.Module, _inputs: object, output: T
 def _select_layers(model: nn.Module, patterns: Sequence[str] | None) -> list[str]:
     # Attention uses the weight of its output layer, and never calls that layer.
     uncalled = {layer.out_proj for layer in model.modules() if isinstance(layer, nn.MultiheadAttention)}
-    kinds = (*_NORMS, nn.Linear, ConvBase)
+    kinds = (*_NORMS, nn.Linear, *_CONVOLUTIONS)
     layers = {name: each for name, each in model.named_modules() if isinstance(each, kinds) and each not in uncalled}
     for pattern in patterns or ():
         if not any(fnmatchcase(name, pattern) for name in layers):

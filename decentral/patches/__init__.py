@@ -27,7 +27,7 @@ Patches hold no logic of training: they import only `decentral.errors`, and take
     schedulers             the schedulers of an optimizer              `instances`; private attributes
     spawned_process        whether a worker imports the main script    a private flag of multiprocessing
     stream_writes          all text that a process prints              replacing a stream's `write`
-    torch_names            base classes of layers; trees of tensors    importing private names
+    torch_names            base classes of norms; trees of tensors     importing private names
     trainer_methods        our code around the methods of a trainer    replacing methods of one object
 
 `foreign_changes` has the error and the warning by which a patch reports that it no longer fits.

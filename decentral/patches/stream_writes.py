@@ -3,7 +3,7 @@
 The public way is to assign another object to `sys.stdout`. That misses whoever holds the stream already, as the
 handlers of `logging` do. So the stream stays the same object, and its method `write` is replaced.
 
-Needed by: tests/patches/test_stream_writes.py
+Needed by: tests/experiment/script_comparison/test_comparing.py
 Upstream: No report is known. It needs a hook for the writes to a text stream.
 """
 

@@ -172,7 +172,10 @@ def test_the_export_of_an_attempt_or_a_tuned_run_warns_too(decentral: Command, t
     move_run_aside(tmp_path / "run")
     for rounds in (1, 2):
         decentral("speedup", *leaky, "--simulated", "--continue", "--out", "compared", "-s", f"rounds={rounds}")
-    decentral("speedup", *noisy, "--simulated", "--tune", "-s", "tune={lr: [0.1]}", "--out", "tuned")
+    tuned = decentral(
+        "speedup", *noisy, "--simulated", "--tune", "-s", "tune={lr: [0.1, 0.2], seed: 1}", "--out", "tuned"
+    )
+    assert tuned.code == 0, tuned.err
     for run in ("run.attempt-1", "run.attempt-2", "compared.attempt-1/00-dp-sgd/seed-0", "tuned/00-dp-sgd/seed-0"):
         assert "the exported file is not private" in decentral("export", run, "--force").line
 

@@ -5,15 +5,22 @@ from torch import nn
 from torch._C._distributed_c10d import Backend
 
 from decentral.patches import torch_names
-from decentral.patches.torch_names import BatchNormBase, ConvBase, NormBase
+from decentral.patches.torch_names import BatchNormBase, NormBase
+from decentral.runtime.common_buffers import list_statistics
 
 
 def test_the_base_classes_cover_their_layers() -> None:
     assert all(issubclass(kind, BatchNormBase) for kind in (nn.BatchNorm1d, nn.BatchNorm3d, nn.SyncBatchNorm))
     assert all(issubclass(kind, NormBase) for kind in (BatchNormBase, nn.InstanceNorm2d))
-    assert all(issubclass(kind, ConvBase) for kind in (nn.Conv1d, nn.ConvTranspose2d))
     assert not issubclass(nn.InstanceNorm2d, BatchNormBase)
     assert not issubclass(nn.GroupNorm, NormBase)
+
+
+def test_the_norm_of_another_package_has_running_statistics() -> None:
+    class ForeignNorm(nn.modules.batchnorm._BatchNorm):
+        """Derived from no public class but `nn.Module`."""
+
+    assert list_statistics(ForeignNorm(2), ()) == ["running_mean", "running_var"]
 
 
 def test_trees_are_taken_apart_and_put_together() -> None:
