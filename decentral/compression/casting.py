@@ -7,7 +7,6 @@ none  the vector's own dtype: the identity, with which every compressed method m
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import reduce
 from typing import Any
 
 import torch
@@ -61,16 +60,14 @@ class Cast(InPlaceCompressor):
 
     def _encode(self, source: Source, out: Tensor, key: RandomKey) -> Sequence[Tensor]:  # noqa: ARG002
         numbers = out.view(self.format)
-        counts = []
         for part, scratch in split_range(source.x, self.space.size):
             rounded = cut(numbers, part)
             values = source.load_part(part, rounded if self.is_exact else scratch)
             if values is not rounded:
                 rounded.copy_(values)
-            counts.append(count_nonfinite(rounded))
             if source.sink is not None:
                 source.sink.put_(rounded, part)
-        return [reduce(torch.add, counts)]
+        return [count_nonfinite(numbers)]
 
     def _parse(self, message: Tensor, key: RandomKey) -> Tensor:  # noqa: ARG002
         return message.view(self.format)

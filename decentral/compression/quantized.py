@@ -33,6 +33,7 @@ from decentral.compression.random_key import RandomKey
 from decentral.config import compression as config
 from decentral.errors import ConfigError
 from decentral.primitives.bits import count_packed_bytes, unpack_bits
+from decentral.primitives.placement import cut, split_range
 from decentral.primitives.quantizer import SIGNS, Blocks, Quantizer, dequantize_, quantize_
 from decentral.primitives.ranges import count_invalid_scales, count_outside
 
@@ -157,8 +158,12 @@ class QSGD(Quantized):
             return count_outside(codes.view(torch.int8), -levels, levels)
         # The one such code is -2^(bits - 1), which becomes 0 if its highest bit is flipped.
         shifts = range(0, 8, bits)
-        flipped = codes ^ sum((levels + 1) << shift for shift in shifts)
-        return reduce(torch.add, [count_outside(flipped, 1, 255, (2 * levels + 1) << shift) for shift in shifts])
+        highest_bits = sum((levels + 1) << shift for shift in shifts)
+        counts = []
+        for part, flipped in split_range(codes, len(codes)):
+            torch.bitwise_xor(cut(codes, part), highest_bits, out=flipped)
+            counts += [count_outside(flipped, 1, 255, (2 * levels + 1) << shift) for shift in shifts]
+        return reduce(torch.add, counts)
 
 
 def build_sign(space: Space, section: config.Sign) -> Sign:
