@@ -1,6 +1,6 @@
 """How near `bits="auto"` comes to the best fixed bits, on real ranks whose layers sleep.
 
-    sudo python launch/netlab torchrun --hosts 4 --rate 50mbit -- -m launch.benchmarks.auto_bits
+    sudo python launch/netlab run --hosts 4 --rate 50mbit -- python -m launch.benchmarks.auto_bits
 
 A row's speed is its throughput, relative to no communication, times the sample efficiency that `auto` assumes. The
 fixed rows are the choice's neighbors in the table, as far as the speed still rises.
@@ -64,14 +64,14 @@ def main() -> None:
     auto_s = time_step_s(options, state, decentral.tree_hook, FIRST_REVIEW)
     found: dict[str, Any] = decentral.stats(state)
     chosen = found["bits"]
-    speeds = {"auto": CANDIDATES[chosen].efficiency * plain_s / auto_s}
+    speeds = {"auto": CANDIDATES[chosen] * plain_s / auto_s}
     for side in (
         sorted(bits for bits in CANDIDATES if bits > chosen),
         sorted((bits for bits in CANDIDATES if bits < chosen), reverse=True),
     ):
         for bits in side:
             step_s = time_step_s(options, decentral.TreeState(bits=bits), decentral.tree_hook, WARM_UP_STEPS)
-            speeds[str(bits)] = CANDIDATES[bits].efficiency * plain_s / step_s
+            speeds[str(bits)] = CANDIDATES[bits] * plain_s / step_s
             if speeds[str(bits)] < 0.97 * max(speeds.values()):
                 break
     if found["ratio"] < 2:  # beyond that, it takes long and is far behind

@@ -14,7 +14,8 @@ import torch.distributed.checkpoint as dcp
 
 import decentral
 from decentral.algorithms.centralized.tree_allreduce import count_bytes_sent
-from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks
+from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks, choose_bits, count_message_bytes
+from decentral.compression.trees.matrix import Matrix
 from decentral.interface.peer import Block
 from decentral.runtime.trees import meter
 from decentral.runtime.trees.tree_probe import TreeProbe
@@ -36,7 +37,8 @@ FIRST_REVIEW = meter.WARM_UP_STEPS + meter.TIMED_STEPS + 1
 PERIOD = meter.TIMED_STEPS + 2
 FREE = TreeLinks(0.0, 0.0, 3)
 SLOW = TreeLinks(0.0, 1.0, 3)
-FEWEST = min(CANDIDATES)
+FEWEST = choose_bits({bits: count_message_bytes([*map(Matrix.of_shape, SHAPES)], bits) for bits in CANDIDATES})
+"""The best bits if only bytes count."""
 
 
 class Run:
@@ -122,7 +124,7 @@ def check_a_resumed_run_keeps_its_choice() -> None:
     first = Run(decentral.TreeState(bits="auto"))
     first.take(FIRST_REVIEW + 1, SLOW)
     saved = first.state.state_dict()
-    assert saved["bits"] == FEWEST
+    assert saved["bits"] == FEWEST < 1
     copy = pickle.loads(pickle.dumps(first.state))
     dcp.save({"hook": first.state}, checkpoint_id="chosen")
     first.take(FIRST_REVIEW, SLOW)

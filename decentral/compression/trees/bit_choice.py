@@ -1,19 +1,18 @@
 """Predicts a step of the tree all-reduce at any bits, and chooses the bits that should reach a loss soonest.
 
-The speed of some bits is their sample efficiency, from a fixed table, divided by the time of their step. That time is
-the compute, the codec's work, and the wait after the backward pass. For the wait, buckets queue at the network in the
-order in which they are filled.
+The speed of some bits is their sample efficiency, from a fixed table, divided by the time of their step. For that time,
+buckets queue at the network in the order in which the backward pass fills them.
 """
 
 from collections.abc import Mapping, Sequence
-from math import log
+from math import inf
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
 from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_factorized, is_rotated
 from decentral.compression.trees.factor_average import list_messages
-from decentral.compression.trees.factors import group_matrices
+from decentral.compression.trees.factors import choose_rank, group_matrices
 from decentral.compression.trees.matrix import Matrix
 from decentral.topology.trees.packing import Packing
 
@@ -25,21 +24,16 @@ TIE = 0.015
 """Speeds within this share of the best count as equal to it, and the most bits among them win."""
 
 
-class Candidate(NamedTuple):
-    """What is known of some bits before a run."""
-
-    efficiency: float  # the samples that DDP needs for a loss, divided by those that these bits need
-    exchanges: int  # all-reduces that follow each other in a bucket
-    work: float  # of the codec, relative to 4 bits
-
-
-CANDIDATES: dict[float, Candidate] = {
-    16: Candidate(1.0, 1, 0.5),
-    8: Candidate(1.0, 2, 1.05),
-    4: Candidate(1.0, 2, 1.0),
-    2: Candidate(0.97, 2, 1.35),
+CANDIDATES: dict[float, float] = {
+    **{16: 1.0, 8: 1.0, 4: 1.0, 2: 0.97, 1: 0.83},
+    **{0.9: 0.87, 0.7: 0.84, 0.5: 0.79, 0.4: 0.73, 0.3: 0.66, 0.2: 0.56, 0.15: 0.49, 0.1: 0.39},
 }
-"""The bits among which `auto` chooses."""
+"""The bits among which `auto` chooses, with the samples that DDP needs for a loss divided by those that they need."""
+_WORK = {32: 0.35, 16: 0.35, 8: 1.0, 4: 1.0, 2: 1.3, 1: 1.2}
+"""The time of a codec for an element, relative to 4 bits."""
+_FACTOR_WORK = 2.0
+_RANK_WORK = 0.04
+"""The same for factors: without their products, and for each rank of these."""
 
 
 class TreeLinks(NamedTuple):
@@ -60,18 +54,17 @@ class TreeLinks(NamedTuple):
         return self.byte_s / max(map(packing.count_copies, range(packing.parents.shape[1])))
 
 
-class StepShape(NamedTuple):
-    """When the buckets of a step are filled.
+class Message(NamedTuple):
+    """One bucket's average.
 
     Attributes:
-        compute_s: from the end of one step's averages to the next step's last gradient.
-        leads_s: by bucket, how long before the last one it is full.
-        codec_s: the codec's work on all buckets in 4 bits.
+        lead_s: how long before the step's last bucket it is full.
+        work_s: of the codec.
     """
 
-    compute_s: float
-    leads_s: Sequence[float]
-    codec_s: float = 0.0
+    lead_s: float
+    nbytes: float
+    work_s: float = 0.0
 
 
 def find_first_bits(setting: BitSetting) -> float:
@@ -79,12 +72,22 @@ def find_first_bits(setting: BitSetting) -> float:
     return FIRST_BITS if setting == AUTO else setting
 
 
-def look_up(bits: float) -> Candidate:
-    """Return the row of the table for any bits: between two rows their interpolation, and beyond it the nearest."""
-    known = sorted(CANDIDATES)
-    columns = zip(*(CANDIDATES[each] for each in known), strict=True)
-    efficiency, exchanges, work = (float(np.interp(log(bits), np.log(known), column)) for column in columns)
-    return Candidate(efficiency, round(exchanges), work)
+def estimate_efficiency(bits: float) -> float:
+    """Return the sample efficiency of any bits: that of `CANDIDATES`, between two rows their interpolation."""
+    known = sorted(each for each in CANDIDATES if is_factorized(each) == is_factorized(bits))
+    return float(np.interp(bits, known, [CANDIDATES[each] for each in known]))
+
+
+def count_exchanges(bits: float) -> int:
+    """Return how many all-reduces follow each other in a bucket: each of its averages, after their norms."""
+    return (1 + is_factorized(bits)) * (1 + is_rotated(bits))
+
+
+def estimate_work(matrices: Sequence[Matrix], bits: float) -> float:
+    """Return the codec's time for some gradients, as the number of elements that take as long in 4 bits."""
+    if not is_factorized(bits):
+        return _WORK[bits] * sum(matrix.size for matrix in matrices)
+    return sum(matrix.size * (_FACTOR_WORK + _RANK_WORK * choose_rank(matrix, bits)) for matrix in matrices)
 
 
 def count_message_bytes(matrices: Sequence[Matrix], bits: float) -> int:
@@ -95,25 +98,22 @@ def count_message_bytes(matrices: Sequence[Matrix], bits: float) -> int:
     return sum(TREE_CODES[bits].count_bytes(matrix.size) + matrix.norm_bytes * is_rotated(bits) for matrix in matrices)
 
 
-def predict_wait_s(leads_s: Sequence[float], sizes: Sequence[float], links: TreeLinks, exchanges: int = 1) -> float:
-    """Return how long the last bucket's mean follows its gradient, if the buckets' messages have `sizes` bytes."""
-    ends_s = [-np.inf] * links.overlap
-    free_s = -np.inf  # when the network has carried all earlier buckets
-    for lead_s, nbytes in zip(leads_s, sizes, strict=True):
-        free_s = max(free_s, -lead_s, ends_s[-links.overlap]) + nbytes * links.byte_s
-        ends_s.append(free_s + exchanges * links.latency_s)
-    return max(ends_s[-1], 0.0)
-
-
-def predict_step_s(shape: StepShape, sizes: Sequence[float], links: TreeLinks, bits: float) -> float:
-    """Return the seconds of a step in some bits, whose messages have `sizes` bytes by bucket."""
-    _, exchanges, work = look_up(bits)
-    return shape.compute_s + work * shape.codec_s + predict_wait_s(shape.leads_s, sizes, links, exchanges)
+def predict_delay_s(messages: Sequence[Message], links: TreeLinks, exchanges: int = 1) -> float:
+    """Return by how many seconds the averages make a step longer. The codec's work holds up the backward pass."""
+    ends_s = [-inf] * links.overlap
+    free_s = -inf  # when the network has carried all earlier buckets
+    held_s = 0.0
+    for lead_s, nbytes, work_s in messages:
+        encoded_s = max(held_s - lead_s, ends_s[-links.overlap]) + work_s / 2
+        free_s = max(free_s, encoded_s) + nbytes * links.byte_s
+        ends_s.append(free_s + exchanges * links.latency_s + work_s / 2)
+        held_s += work_s
+    return max(*ends_s, 0.0)
 
 
 def compute_speed(bits: float, step_s: float) -> float:
     """Return how many of DDP's steps a second of training in some bits is worth."""
-    return look_up(bits).efficiency / max(step_s, 1e-12)
+    return estimate_efficiency(bits) / max(step_s, 1e-12)
 
 
 def choose_bits(steps_s: Mapping[float, float]) -> float:

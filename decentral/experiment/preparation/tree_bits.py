@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce
 from decentral.compression.trees import bit_choice
-from decentral.compression.trees.bit_choice import AUTO, CANDIDATES, FIRST_BITS, StepShape, TreeLinks
+from decentral.compression.trees.bit_choice import AUTO, CANDIDATES, FIRST_BITS, Message, TreeLinks
 from decentral.compression.trees.matrix import Matrix
 from decentral.config import Experiment
 from decentral.experiment.preparation.simulator_setup import build_virtual_time
@@ -27,10 +27,10 @@ def choose_simulated_bits(method: TreeAllReduce, experiment: Experiment, layout:
     links = TreeLinks(latency_s, byte_s, overlap=BUCKETS)
     gradient_s = max(*time.gradient_s, 1e-9)
     leads_s = [gradient_s * BACKWARD_SHARE * later / BUCKETS for later in reversed(range(BUCKETS))]
-    shape = StepShape(method.every * gradient_s, leads_s)
-    steps_s = {
-        bits: bit_choice.predict_step_s(shape, [nbytes / BUCKETS] * BUCKETS, links, bits)
-        for bits, nbytes in sizes.items()
-    }
+    compute_s = method.every * gradient_s
+    steps_s = {}
+    for bits, nbytes in sizes.items():
+        messages = [Message(lead_s, nbytes / BUCKETS) for lead_s in leads_s]
+        steps_s[bits] = compute_s + bit_choice.predict_delay_s(messages, links, bit_choice.count_exchanges(bits))
     model_s = 4 * sum(matrix.size for matrix in matrices) * links.compute_uplink_byte_s(packing)
-    return replace(method, simulated_choice=(bit_choice.choose_bits(steps_s), model_s / shape.compute_s))
+    return replace(method, simulated_choice=(bit_choice.choose_bits(steps_s), model_s / compute_s))

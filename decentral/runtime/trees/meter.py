@@ -15,13 +15,13 @@ from typing import NamedTuple
 from torch import Tensor
 
 from decentral.compression.trees import bit_choice
-from decentral.compression.trees.bit_choice import CANDIDATES, BitSetting, StepShape, compute_speed
+from decentral.compression.trees.bit_choice import CANDIDATES, BitSetting, Message, TreeLinks, compute_speed
 from decentral.compression.trees.memory import TreeMemory
 from decentral.runtime.events import log_event
 from decentral.runtime.transport.gpu.devices import synchronize
 from decentral.runtime.trees.lanes import Lanes
 from decentral.runtime.trees.place import TreeRank
-from decentral.runtime.trees.step_times import StepTimes
+from decentral.runtime.trees.step_times import StepTimes, TimedStep
 from decentral.runtime.trees.tree_probe import TreeProbe
 from decentral.topology.trees.hops import Stage
 
@@ -38,6 +38,8 @@ CONFIRMATIONS = 3
 """Reviews in a row that must want more bits, or fewer, before a choice is revised."""
 WORTHWHILE = 1.03
 """The smallest gain for which a review wants other bits."""
+_BUSY_SHARE = 0.88
+"""Of the probe's bandwidth, buckets get this much: links idle while the lanes wait for norms and for other ranks."""
 _NOTABLE = 1.1
 """The smallest gain for which the line names other bits than the fixed ones."""
 
@@ -156,20 +158,17 @@ class GainMeter:
         began_s = perf_counter()
         recent = [*self.times.recent]
         step = median_low(recent)  # by its first field
-        work_s = median(each.codec_s for each in recent[-TIMED_STEPS:])
-        shape = StepShape(step.compute_s, step.leads_s, work_s / bit_choice.look_up(self.bits).work)
+        work = sum(bit_choice.estimate_work(bucket.matrices, self.bits) for bucket in step.buckets)
+        element_s = median(each.codec_s for each in recent[-TIMED_STEPS:]) / max(work, 1.0)
         lengths = [sum(matrix.size for matrix in bucket.matrices) for bucket in step.buckets]
         probe = self._open_probe()
         links = probe.measure(4 * sum(lengths))
-        steps_s = {}
-        for bits in (*CANDIDATES, self.bits):
-            sizes = [bit_choice.count_message_bytes(bucket.matrices, bits) for bucket in step.buckets]
-            steps_s[bits] = bit_choice.predict_step_s(shape, sizes, links, bits)
+        steps_s = {bits: _predict_step_s(step, links, element_s, bits) for bits in (*CANDIDATES, self.bits)}
         nodes = self._place.nodes
         copy_s = links.compute_uplink_byte_s(self._place.packing)
         ring = links._replace(byte_s=copy_s * 2 * (nodes - 1) / nodes)  # what DDP's all-reduce sends
         ddp_sizes = [length * bucket.itemsize for length, bucket in zip(lengths, step.buckets, strict=True)]
-        ddp_step_s = step.compute_s + bit_choice.predict_wait_s(step.leads_s, ddp_sizes, ring)
+        ddp_step_s = step.compute_s + bit_choice.predict_delay_s([*map(Message, step.leads_s, ddp_sizes)], ring)
         own = [4 * sum(lengths) * copy_s, step.compute_s, ddp_step_s, perf_counter() - began_s, *steps_s.values()]
         model_s, compute_s, ddp_step_s, spent_s, *slowest_s = probe.agree(own)
         return Review(model_s / compute_s, ddp_step_s, dict(zip(steps_s, slowest_s, strict=True)), spent_s)
@@ -198,6 +197,14 @@ class GainMeter:
             line += f"; bits={best:g} should be {gain:.1f} times as fast"
         fields = {"bits": self.bits, "ratio": review.ratio, "waited_s": waited_s, "step_s": step_s, "speedup": speedup}
         log_event(logging.INFO, "gain", line, **fields)
+
+
+def _predict_step_s(step: TimedStep, links: TreeLinks, element_s: float, bits: float) -> float:
+    """Return the seconds of a timed step in other bits, if the codec of 4 bits takes `element_s` for an element."""
+    sizes = [bit_choice.count_message_bytes(bucket.matrices, bits) / _BUSY_SHARE for bucket in step.buckets]
+    works_s = [element_s * bit_choice.estimate_work(bucket.matrices, bits) for bucket in step.buckets]
+    messages = [*map(Message, step.leads_s, sizes, works_s)]
+    return step.compute_s + bit_choice.predict_delay_s(messages, links, bit_choice.count_exchanges(bits))
 
 
 class _StageBytes:

@@ -31,11 +31,13 @@ class Bucket(NamedTuple):
 
 
 class TimedStep(NamedTuple):
-    """The times of a finished step. `compute_s` and `leads_s` are as in `StepShape`.
+    """The times of a finished step.
 
     Attributes:
+        compute_s: from the end of the last step's averages to this step's last gradient.
         waited_s: for which the backward pass was held up by the averages.
         codec_s: the work of all stages; 0 unless it was timed.
+        leads_s: by bucket, how long before the last one it was full.
     """
 
     compute_s: float

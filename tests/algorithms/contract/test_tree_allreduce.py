@@ -161,7 +161,7 @@ def test_in_virtual_time_auto_is_about_as_fast_as_the_best_fixed_bits(
     assert (chosen == 16) == (ratio < 1)
     runs = {bits: simulate(tmp_path / f"{bits}", algorithm=trees(bits), **settings) for bits in CANDIDATES}
     assert torch.equal(read_weights(auto), read_weights(runs[chosen]))
-    speeds = {bits: CANDIDATES[bits].efficiency / run.evaluations[-1].seconds for bits, run in runs.items()}
+    speeds = {bits: CANDIDATES[bits] / run.evaluations[-1].seconds for bits, run in runs.items()}
     assert speeds[chosen] > 0.97 * max(speeds.values())
 
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import decentral
-from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks
+from decentral.compression.trees.bit_choice import TreeLinks
 from decentral.integrations.loop.job import get_session
 from decentral.runtime.trees.tree_probe import TreeProbe
 
@@ -158,14 +158,15 @@ def drop_models_without_unwrapping() -> None:
 
 def agree_on_a_choice(build_model: Callable[[], nn.Module]) -> None:
     """Only the last rank finds the links slow. Its shard has no trees in common with the others of its node."""
-    fewest = min(CANDIDATES)
     links = TreeLinks(0.0, float(dist.get_rank() == 3), 3)
     model, optimizer = wrap(build_model(), "complete", bits="auto")
     with patch.object(TreeProbe, "measure", return_value=links):
         train(model, optimizer, range(7))
     flatten(model)
     found = decentral.stats(optimizer)
-    assert found["bits"] == fewest
+    chosen: list[Any] = [None] * 4
+    dist.all_gather_object(chosen, found["bits"])
+    assert max(chosen) == min(chosen) <= 1
     assert min(found["ratio"], found["speedup"]) > 1
     saved = deepcopy(decentral.state_dict(optimizer))
     decentral.unwrap(model)
@@ -173,7 +174,7 @@ def agree_on_a_choice(build_model: Callable[[], nn.Module]) -> None:
     model, optimizer = wrap(build_model(), "complete", bits="auto")
     decentral.load_state_dict(optimizer, saved)
     train(model, optimizer, range(1))
-    assert decentral.stats(optimizer)["bits"] == fewest
+    assert decentral.stats(optimizer)["bits"] == found["bits"]
     decentral.unwrap(model)
 
 
