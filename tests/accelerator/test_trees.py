@@ -17,7 +17,9 @@ CASES = "-m tests.accelerator.tree_cases"
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize("case", ["hook_after_torch", "hook_after_decentral", "wrap_ranks", "wrap_nodes"])
+@pytest.mark.parametrize(
+    "case", ["hook_after_torch", "hook_after_decentral", "hook_below_one_bit", "wrap_ranks", "wrap_nodes"]
+)
 def test_ranks_get_the_same_mean_in_one_communicator_without_waiting(case: str, tmp_path: Path) -> None:
     run_job(f"{CASES} {case}", count_ranks(4) // 2 * 2, tmp_path)
 
@@ -65,6 +67,11 @@ def test_an_experiment_has_the_models_of_the_simulator(tmp_path: Path, monkeypat
     simulated = read_models(decentral.simulate(experiment, out=tmp_path / "simulated"), nodes)
     assert (real == real[0]).all()
     torch.testing.assert_close(real, simulated, rtol=0, atol=0 if IS_ON_STAND_IN else 1e-2)
+
+
+@pytest.mark.stand_in
+def test_launches_below_one_bit_do_not_grow_with_the_equal_layers_of_a_bucket(tmp_path: Path) -> None:
+    run_job(f"{CASES} launches_below_one_bit", 2, tmp_path)
 
 
 @pytest.mark.stand_in

@@ -19,6 +19,7 @@ from torch.nn.utils import parameters_to_vector
 import decentral
 from decentral.runtime.trees import meter
 from tests.accelerator.stand_in import records
+from tests.integrations.tree_hook_ranks import Prescribed
 
 TOLERANCES = {2: 0.8, 4: 0.2, 16: 0.01}
 """By bits, the largest error of a mean, relative to its norm."""
@@ -118,6 +119,60 @@ def check_loads_masks_and_accumulation(state: Any, dtype: torch.dtype = torch.fl
     assert_equal_on_all_ranks(found)
     assert (found - exact).norm() < TOLERANCES[state.bits] / 2 * exact.norm()
     assert not model.module[0].weight.grad[~kept].any()
+
+
+def check_factors(state: Any, dtype: torch.dtype = torch.float32) -> None:
+    """Assert that each of a batch of equal matrices gets the mean of its own gradients, which have rank 1."""
+    torch.manual_seed(0)
+    shapes = ((64, 80), (80, 1), (64, 80), (80, 64), (64, 80))
+    means = [torch.outer(*map(torch.randn, shape)).to("cuda", dtype) for shape in shapes]
+    model = DistributedDataParallel(Prescribed(means))
+    model.register_comm_hook(state, hook_without_waits)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    share = (2 * dist.get_rank() + 1) / dist.get_world_size()
+    for _ in range(5):
+        optimizer.zero_grad()
+        model([share * mean for mean in means]).backward()
+        assert_equal_on_all_ranks(read_gradient(model))
+        for weight, mean in zip(model.parameters(), means, strict=True):
+            assert (weight.grad - mean).norm() < 0.4 * mean.norm()
+        optimizer.step()
+
+
+def count_launches_of_factors(layers: int) -> int:
+    """Return the launches of the hook for one bucket of equal layers."""
+    gradients = layers * [torch.ones(64, 80, device="cuda"), torch.ones(64, device="cuda")]
+    counts = []
+
+    def count_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        before = records.count_launches()
+        future = decentral.tree_hook(state, bucket)
+        counts.append(records.count_launches() - before)
+        return future
+
+    model = DistributedDataParallel(Prescribed(gradients))
+    model.register_comm_hook(decentral.TreeState(bits=0.5), count_hook)
+    for _ in range(3):
+        model.zero_grad()
+        model(gradients).backward()
+    return counts[-1] - len(gradients)  # the stand-in counts each tensor of `_foreach_copy_`, which is one launch
+
+
+def hook_below_one_bit() -> None:
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    check_factors(decentral.TreeState(bits=0.5))
+    check_factors(decentral.TreeState("ring", 0.9, ranks_per_node=2), torch.bfloat16)
+    dist.destroy_process_group()
+
+
+def launches_below_one_bit() -> None:
+    records.skip_triton_kernels()
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    few, many = map(count_launches_of_factors, (2, 6))
+    assert 0 < few == many < 100, (few, many)
+    dist.destroy_process_group()
 
 
 def hook_in_a_capture() -> None:

@@ -97,7 +97,7 @@ def extrapolate_bytes(counts: list[dict[str, Step]], baselines: list[dict[str, S
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
-    parser.add_argument("--bits", nargs="+", type=int, default=[4, 2])
+    parser.add_argument("--bits", nargs="+", type=json.loads, default=[4, 2, 0.5])
     options = parser.parse_args()
     records.skip_triton_kernels()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

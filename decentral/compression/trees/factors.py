@@ -18,12 +18,10 @@ Reference: Vogels, Karimireddy and Jaggi 2019 (arXiv:1905.13727).
 """
 
 from collections.abc import Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import normalize
 
 from decentral.compression.orthonormal import orthonormalize
 from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES
@@ -124,7 +122,8 @@ class Factorization:
         """Take in `gradients: (b, rows, columns)` in float32; return this node's terms of the levels and of P."""
         self._gradients = gradients
         self.errors.add_(gradients)
-        directions = orthonormalize(self._right, _draw_spare(self._right.shape[1:], gradients.device))
+        spare = draw_uniform(self._right[0], 0).sub_(0.5).mul_((12 / gradients.shape[2]) ** 0.5)  # columns of norm 1
+        directions = orthonormalize(self._right, spare)
         return torch.linalg.vector_norm(gradients, 1, (1, 2)), (directions.mT @ self.errors.mT).mT
 
     def replace_gradients(self, gradients: Tensor) -> None:
@@ -154,9 +153,3 @@ class Factorization:
 def _clear_(values: Tensor, where: Tensor) -> None:
     if not where.is_cpu or where.any():
         values.masked_fill_(where, 0.0)
-
-
-@lru_cache(maxsize=64)
-def _draw_spare(shape: torch.Size, device: torch.device) -> Tensor:
-    """Return random columns of norm 1."""
-    return normalize(draw_uniform(torch.empty(shape, dtype=torch.float32, device=device), 0).sub_(0.5), dim=0)

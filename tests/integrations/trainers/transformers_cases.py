@@ -58,7 +58,7 @@ def resumes_exactly() -> None:
 
 def resumes_exactly_with_any_method() -> None:
     streams = {"name": "streaming", "schedule": {"delay": 2}}
-    for algorithm in ("ddp", {"name": "tree-allreduce", "bits": 2}, "dsgd", {"name": "dsgd", "every": 4}, streams):
+    for algorithm in ("ddp", {"name": "tree-allreduce", "bits": 0.5}, "dsgd", {"name": "dsgd", "every": 4}, streams):
         check_resume(algorithm, gradient_accumulation_steps=2, bf16=True)
 
 

@@ -94,7 +94,7 @@ def compare_shards_with_ddp() -> None:
     from torch.distributed.fsdp import fully_shard
 
     start = flatten(build())
-    for passes, bits, tolerance in ((2, 32, 1e-5), (1, 4, 0.2), (1, 2, 0.6)):
+    for passes, bits, tolerance in ((2, 32, 1e-5), (1, 4, 0.2), (1, 2, 0.6), (1, 0.9, 0.6)):
         expected = train_under_ddp(passes=passes)
         model = build()
         for module in (model[2], model):
