@@ -29,7 +29,7 @@ CANDIDATES: dict[float, float] = {
     **{0.9: 0.87, 0.7: 0.84, 0.5: 0.79, 0.4: 0.73, 0.3: 0.66, 0.2: 0.56, 0.15: 0.49, 0.1: 0.39},
 }
 """The bits among which `auto` chooses, with the samples that DDP needs for a loss divided by those that they need."""
-_WORK = {32: 0.35, 16: 0.35, 8: 1.0, 4: 1.0, 2: 1.3, 1: 1.2}
+_WORK: dict[float, float] = {32: 0.35, 16: 0.35, 8: 1.0, 4: 1.0, 2: 1.3, 1: 1.2}
 """The time of a codec for an element, relative to 4 bits."""
 _FACTOR_WORK = 2.0
 _RANK_WORK = 0.04
