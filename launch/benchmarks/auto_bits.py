@@ -24,9 +24,7 @@ import decentral
 from decentral.compression.trees.bit_choice import CANDIDATES
 from decentral.experiment.benchmarks.cluster import LAYERS, SleepingLayers, build_sgd
 from decentral.primitives.warm_up import load_tree_loops
-from decentral.runtime.trees.meter import TIMED_STEPS, WARM_UP_STEPS
-
-FIRST_REVIEW = WARM_UP_STEPS + TIMED_STEPS + 1
+from decentral.runtime.trees.meter import FIRST_REVIEW, WARM_UP_STEPS
 
 
 def time_step_s(options: Namespace, state: Any, hook: Any, untimed: int) -> float:

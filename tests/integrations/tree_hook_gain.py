@@ -18,6 +18,7 @@ from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks, choose
 from decentral.compression.trees.matrix import Matrix
 from decentral.interface.peer import Block
 from decentral.runtime.trees import meter
+from decentral.runtime.trees.meter import FIRST_REVIEW
 from decentral.runtime.trees.tree_probe import TreeProbe
 from decentral.topology.trees.routes import Routes
 from tests.integrations.tree_hook_ranks import (
@@ -33,7 +34,6 @@ from tests.integrations.tree_hook_ranks import (
 )
 
 SHAPES = ((300, 200), (30,))
-FIRST_REVIEW = meter.WARM_UP_STEPS + meter.TIMED_STEPS + 1
 PERIOD = meter.TIMED_STEPS + 2
 FREE = TreeLinks(0.0, 0.0, 3)
 SLOW = TreeLinks(0.0, 1.0, 3)

@@ -42,11 +42,12 @@ from decentral.primitives.warm_up import expect_timing
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
+from decentral.runtime.trees.meter import FIRST_REVIEW
 
 DECENT_DP = "decent-dp"
 TREE_HOOK = "tree_hook"
 _UNTIMED_EXCHANGES = 3  # DDP forms its buckets after the first, and PowerSGD begins with the third
-_UNTIMED_STREAM_STEPS = 12  # streams measure their links first, and then fill them
+_UNTIMED_STEPS = {"streaming": 12, "tree-allreduce": FIRST_REVIEW}  # they measure their links; streams then fill them
 LAYERS = 12
 
 
@@ -200,7 +201,7 @@ class _LoopTimer:
     def time_wrapped(self, method: ResolvedMethod, model: SleepingLayers) -> float:
         algorithm = to_arguments(_fit_buckets(method.algorithm, model))
         topology = to_arguments(method.topology)
-        untimed = _UNTIMED_STREAM_STEPS if method.algorithm.name == "streaming" else _UNTIMED_EXCHANGES
+        untimed = _UNTIMED_STEPS.get(method.algorithm.name, _UNTIMED_EXCHANGES)
         every = getattr(method.algorithm, "every", 1)
         with open_session(self._world, self._epochs, method) as session:
             _, optimizer = session.wrap(model, build_sgd(model.parameters()), algorithm=algorithm, topology=topology)
@@ -238,7 +239,7 @@ class _LoopTimer:
         parallel = DistributedDataParallel(model, bucket_cap_mb=model.layer_mb / 2, gradient_as_bucket_view=True)
         parallel.register_comm_hook(TreeState(), tree_hook)
         optimizer = build_sgd(model.parameters())
-        return self._time_steps(lambda _: self._take_step(parallel, optimizer))
+        return self._time_steps(lambda _: self._take_step(parallel, optimizer), untimed=FIRST_REVIEW)
 
     def time_decent_dp(self, model: SleepingLayers) -> float:
         with ddp_group(self._world, next(self._epochs)):

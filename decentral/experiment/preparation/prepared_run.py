@@ -200,9 +200,11 @@ class PreparedRun:
 
     def build_communication(self, world: World, epoch: int) -> DDPCommunication:
         """Build how torch's DDP averages this rank's gradients in the run `epoch`, under `ddp` or `tree-allreduce`."""
-        return build_communication(
+        communication = build_communication(
             self.algorithm, self.method.algorithm, self.task.layout, self.task.dtype, world, epoch
         )
+        communication.is_timed = True
+        return communication
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat parameter vector `(d,)` on the device `meta`, which stores no numbers.

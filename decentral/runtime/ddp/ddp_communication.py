@@ -57,6 +57,7 @@ class DDPCommunication:
         averager: averages gradients over shared memory or emulated links, in place of torch's process group. PowerSGD
             uses it only if the links are emulated (`is_paced`), and then takes it as its process group.
         transport: what carries the gradients, once DDP is built.
+        is_timed: whether the run is a measurement, to whose time only what the method needs may add.
     """
 
     takes_averager = True
@@ -78,6 +79,7 @@ class DDPCommunication:
         self.straggler: Straggler | None = None
         self.averager: GradientAverager | None = None
         self.transport: str | None = None
+        self.is_timed = False
 
     def build(self, module: nn.Module, **settings: Any) -> DistributedDataParallel:
         """Return the module within DDP, which gets `settings` too; all ranks need the same parameters and buffers."""

@@ -64,6 +64,8 @@ class TreeCommunication(DDPCommunication):
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
         self.trees = connect_trees(self._world, self._epoch, self._routes, self._bits, parameters, self._is_sharded)
         self.trees.bucket_bytes = inf if self._is_sharded else self.bucket_bytes  # uneven shards would get other runs
+        if self.is_timed:
+            self.trees.meter.omit_review()
         self.transport = self.trees.lanes.name
         finalize(node, self.trees.lanes.close).atexit = False
         self._node = proxy(node)

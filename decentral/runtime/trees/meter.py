@@ -28,7 +28,8 @@ from decentral.topology.trees.hops import Stage
 WARM_UP_STEPS = 2
 """They connect, compile, and rebuild DDP's buckets."""
 TIMED_STEPS = 3
-REPORTED_STEPS = WARM_UP_STEPS + 2 * (TIMED_STEPS + 1)
+FIRST_REVIEW = WARM_UP_STEPS + TIMED_STEPS + 1
+REPORTED_STEPS = FIRST_REVIEW + TIMED_STEPS + 1
 """By this step, the bits that `auto` has chosen first are timed."""
 REVIEW_S = 60.0
 """The shortest time between two reviews."""
@@ -88,7 +89,7 @@ class GainMeter:
         self.times = StepTimes(lanes, _StageBytes(place).count)
         self.times.leave_out(WARM_UP_STEPS)
         self._review: Review | None = None
-        self._next_review = WARM_UP_STEPS + TIMED_STEPS + 1 if place.nodes > 1 else inf
+        self._next_review = FIRST_REVIEW if place.nodes > 1 else inf
         self._wishes = 0  # reviews in a row that have wanted more bits; negative if fewer
 
     def begin_step(self, memory: TreeMemory) -> bool:
@@ -105,6 +106,11 @@ class GainMeter:
         if not self.has_reported and self._review is not None and len(self.times.recent) >= TIMED_STEPS:
             self._report(self._review)
         return self.bits != before
+
+    def omit_review(self) -> None:
+        """Send no test messages if the bits are fixed, and so log no line. All ranks call it before the first step."""
+        if not self._is_auto:
+            self._next_review = inf
 
     def read_statistics(self) -> dict[str, int | float]:
         """Return `bits`, and after the first review `ratio` and `speedup`; see `decentral.stats`."""

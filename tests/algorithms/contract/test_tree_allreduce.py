@@ -165,6 +165,19 @@ def test_in_virtual_time_auto_is_about_as_fast_as_the_best_fixed_bits(
     assert speeds[chosen] > 0.97 * max(speeds.values())
 
 
+@pytest.mark.long
+@pytest.mark.processes
+def test_real_ranks_measure_their_links_only_for_auto(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """The model takes half a second over a link, and a step computes for milliseconds."""
+    settings = EXPERIMENT | {"rounds": 11, "transport": {"emulate": {"rate_bit_s": 2e5}}, "topology": "complete"}
+    fixed = decentral.train(settings, out=tmp_path / "fixed")
+    assert "communication ratio" not in capfd.readouterr().err
+    auto = decentral.train(settings | {"algorithm": trees("auto")}, out=tmp_path / "auto")
+    assert capfd.readouterr().err.count("chosen by `auto`") == 1
+    assert np.mean(auto.evaluations[-1].bytes_sent) < 0.9 * np.mean(fixed.evaluations[-1].bytes_sent)
+    assert torch.equal(read_weights(auto), read_weights(auto, 3))
+
+
 def compute_best_rate(graph: nx.Graph) -> float:
     """Return the bits a second of the best packing of all spanning trees into the edges' rates."""
     edges = list(graph.edges)

@@ -37,6 +37,8 @@ LOOK_S = 0.5
 WARM_UP_SHARE = 5
 MAX_WARM_UP = 10
 """The first fifth of the steps, and at most ten, are left out of the time of a step: they allocate memory."""
+MIN_WARM_UP = 6
+"""So many are left out if there are more. In the last of them, the tree all-reduce probes its links."""
 
 
 @dataclass(frozen=True)
@@ -247,6 +249,8 @@ class StepLog:
             self._catch_up()
             self._cpu_wait.stop()
             first = max(1, min(steps // WARM_UP_SHARE, MAX_WARM_UP))
+            if steps > MIN_WARM_UP:
+                first = max(first, MIN_WARM_UP)
             means = self._compute_means(first) if steps > first else {}
             self._write(event="transports", names=sorted(self._list_transports()))
             self._write(event="end", steps=steps, seconds=self._ends[-1], cpu_wait=self._cpu_wait.share, **means)
