@@ -20,7 +20,7 @@ BitSetting = float | Literal["auto"]
 AUTO: Final = "auto"
 FIRST_BITS = 4
 """What `auto` sends until it has chosen."""
-TIE = 0.015
+TIE = 0.01
 """Speeds within this share of the best count as equal to it, and the most bits among them win."""
 
 

@@ -39,7 +39,7 @@ CONFIRMATIONS = 3
 """Reviews in a row that must want more bits, or fewer, before a choice is revised."""
 WORTHWHILE = 1.03
 """The smallest gain for which a review wants other bits."""
-_BUSY_SHARE = 0.88
+_BUSY_SHARE = 0.85
 """Of the probe's bandwidth, buckets get this much: links idle while the lanes wait for norms and for other ranks."""
 _NOTABLE = 1.1
 """The smallest gain for which the line names other bits than the fixed ones."""
