@@ -18,7 +18,8 @@ CASES = "-m tests.accelerator.tree_cases"
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(
-    "case", ["hook_after_torch", "hook_after_decentral", "hook_below_one_bit", "wrap_ranks", "wrap_nodes"]
+    "case",
+    ["hook_after_torch", "hook_after_decentral", "hook_with_auto", "hook_below_one_bit", "wrap_ranks", "wrap_nodes"],
 )
 def test_ranks_get_the_same_mean_in_one_communicator_without_waiting(case: str, tmp_path: Path) -> None:
     run_job(f"{CASES} {case}", count_ranks(4) // 2 * 2, tmp_path)

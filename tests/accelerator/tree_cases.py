@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
@@ -18,6 +18,7 @@ from torch.nn.utils import parameters_to_vector
 
 import decentral
 from decentral.runtime.trees import meter
+from decentral.runtime.trees.tree_probe import TreeProbe
 from tests.accelerator.stand_in import records
 from tests.integrations.tree_hook_ranks import Prescribed
 
@@ -80,7 +81,7 @@ def forbid_waits() -> Iterator[None]:
 def hook_without_waits(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Call `tree_hook`, which may wait in its first two steps and in its review. It runs in autograd's thread."""
     steps = 0 if state._average is None else state._average.meter.steps
-    if steps <= meter.WARM_UP_STEPS or (steps == meter.WARM_UP_STEPS + meter.TIMED_STEPS and not bucket.index()):
+    if steps <= meter.WARM_UP_STEPS or (steps == meter.FIRST_REVIEW - 1 and not bucket.index()):
         return decentral.tree_hook(state, bucket)
     with forbid_waits():
         return decentral.tree_hook(state, bucket)
@@ -203,6 +204,30 @@ def hook_after_torch() -> None:
     check_loads_masks_and_accumulation(decentral.TreeState())
     check_loads_masks_and_accumulation(decentral.TreeState(ranks_per_node=2), torch.bfloat16)
     check_means(decentral.TreeState("auto"))
+    assert_communicators(1)
+    dist.destroy_process_group()
+
+
+def hook_with_auto() -> None:
+    """The ranks probe over NCCL, though a slow link is prescribed. Later steps and the statistics wait for nothing."""
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    measure = TreeProbe.measure
+
+    def hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        with forbid_waits() if step >= meter.FIRST_REVIEW else nullcontext():
+            assert not step or decentral.stats(state)["bytes_sent"] > 0
+            return decentral.tree_hook(state, bucket)
+
+    state = decentral.TreeState(bits="auto")
+    model = DistributedDataParallel(build_model().cuda(), bucket_cap_mb=0.0005)
+    model.register_comm_hook(state, hook)
+    with patch.object(TreeProbe, "measure", lambda *given: measure(*given)._replace(byte_s=1.0)):
+        for step in range(meter.REPORTED_STEPS):
+            model.zero_grad()
+            compute_loss(model, step).backward()
+    assert_equal_on_all_ranks(read_gradient(model))
+    assert decentral.stats(state)["bits"] <= 1
     assert_communicators(1)
     dist.destroy_process_group()
 
