@@ -23,7 +23,6 @@ from decentral.runtime.trees.place import TreeRank
 from decentral.topology.trees.routes import Routes
 
 CPU = torch.device("cpu")
-MATRICES = 6 * (Matrix(1024, 1024), Matrix(1024, 1))
 BUCKETS = 159
 STEPS = 5
 DEVICE_WORK = (
@@ -36,19 +35,20 @@ DEVICE_WORK = (
 )
 
 
-def time_steps(nodes: int, ranks_per_node: int) -> list[float]:
+def time_steps(nodes: int, ranks_per_node: int, width: int) -> list[float]:
     """Return the processor seconds of each step."""
     dist.init_process_group("fake", rank=1, world_size=nodes * ranks_per_node, store=FakeStore())
     place = TreeRank(Routes.of_complete_graph(nodes).packing, 1, ranks_per_node)
     average = TreeAverage(place, 4, BatchLanes(dist.group.WORLD, CPU))
-    parameters = [torch.empty(matrix, device="meta") for matrix in MATRICES]
-    gradient = torch.ones(sum(matrix.size for matrix in MATRICES))
+    matrices = 6 * (Matrix(width, width), Matrix(width, 1))
+    parameters = [torch.empty(matrix, device="meta") for matrix in matrices]
+    gradient = torch.ones(sum(matrix.size for matrix in matrices))
     memory = TreeMemory()
     times_s = []
     for _ in range(STEPS):
         began_s = thread_time()
         for index in range(BUCKETS):
-            average.average(gradient, index, parameters, MATRICES, memory)
+            average.average(gradient, index, parameters, matrices, memory)
         times_s.append(thread_time() - began_s)
     dist.destroy_process_group()
     return times_s
@@ -58,12 +58,13 @@ def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", nargs="+", type=int, default=[8, 64, 256, 1000])
     parser.add_argument("--ranks-per-node", type=int, default=1)
+    parser.add_argument("--width", type=int, default=1024, help="16 also leaves out the copies and sums of a GPU")
     options = parser.parse_args()
     with ExitStack() as stack:
         for name in DEVICE_WORK:
             stack.enter_context(patch(name, lambda *_: None, create=name.startswith("torch")))
         for nodes in options.nodes:
-            first_s, *later_s = time_steps(nodes, options.ranks_per_node)
+            first_s, *later_s = time_steps(nodes, options.ranks_per_node, options.width)
             print(f"{nodes} nodes: {first_s:.3f} s in the first step, {min(later_s):.3f} s in later ones", flush=True)
 
 

@@ -136,8 +136,16 @@ def copy_(target: Tensor, source: Tensor | float, non_blocking: bool = False) ->
 
 
 def copy_each_(targets: list[Tensor], sources: list[Tensor], non_blocking: bool = False) -> None:
+    """As on a GPU, it is one launch if all tensors are contiguous and on the device."""
+    is_fused = all(tensor.is_cuda and tensor.is_contiguous() for tensor in (*targets, *sources))
+    if is_fused:
+        _runtime.stand_in_add_launch()
     for target, source in zip(targets, sources, strict=True):
-        target.copy_(source, non_blocking)
+        if is_fused:
+            with torch._C.DisableTorchFunction():
+                view_on_cpu(target).copy_(view_on_cpu(source))
+        else:
+            target.copy_(source, non_blocking)
 
 
 def register_kernels(runtime: ctypes.CDLL) -> None:
