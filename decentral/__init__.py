@@ -23,6 +23,7 @@ _MODULES = {
         "PreemptedError",
     ),
     "decentral.experiment.results.recorded_encoding": ("load_encoding",),
+    "decentral.integrations.hsdp_hook": ("register_hsdp_hook",),
     "decentral.integrations.loop.data.sampler": ("EpochSampler",),
     "decentral.integrations.loop.neighbors": ("Neighbors",),
     "decentral.integrations.programs": ("neighbors", "run_program"),

@@ -14,6 +14,7 @@ from decentral.experiment.api.settings import load as load
 from decentral.experiment.api.sweeps import SweepResult as SweepResult
 from decentral.experiment.api.sweeps import sweep as sweep
 from decentral.experiment.results.recorded_encoding import load_encoding as load_encoding
+from decentral.integrations.hsdp_hook import register_hsdp_hook as register_hsdp_hook
 from decentral.integrations.loop.api import agree_on_batch_size as agree_on_batch_size
 from decentral.integrations.loop.api import evaluate_averaged as evaluate_averaged
 from decentral.integrations.loop.api import finish_steps as finish_steps

@@ -103,6 +103,7 @@ MAY_IMPORT_DISTRIBUTED = (
     "decentral.runtime.ddp",
     "decentral.runtime.trees",
     "decentral.integrations.tree_hook",
+    "decentral.integrations.hsdp_hook",
     "decentral.integrations.unused_hook",
     "decentral.integrations.loop.measurement.ddp_script",
     "decentral.runtime.shards",

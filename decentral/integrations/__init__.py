@@ -2,6 +2,7 @@
 
 loop/              `decentral.init` and `decentral.wrap`, on which everything else here builds
 tree_hook.py       `decentral.tree_hook`, one line for a script that keeps torch's DDP
+hsdp_hook.py       `decentral.register_hsdp_hook`, the same for a model under FSDP2's hybrid sharding
 programs.py        `decentral.neighbors` and `decentral.run_program`, for computations without a model
 accelerate.py      loops that use Hugging Face's accelerate
 transformers.py    the Trainer of transformers

@@ -157,10 +157,7 @@ class TreeState:
         refuse_graph_capture()  # before anything that would fail in a capture with an error of its own
         gradient = bucket.buffer()
         parameters = bucket.parameters()
-        if self._average is None:
-            self._unused.dismiss()
-            self._average = self._connect(gradient.device)
-        average = self._average
+        average = self._find_average(gradient.device)
         model = self._find_model(parameters, average)
         if average.begins_step(bucket.index()):
             self._join_factor = self._compute_join_factor(model, gradient.device)
@@ -169,6 +166,12 @@ class TreeState:
         if not gradient.is_sparse:
             self._memory.prepare_bucket(average.number_parameters(parameters), average.place.ranks_per_node)
         return average.average_bucket(bucket, self._memory.current)
+
+    def _find_average(self, device: torch.device) -> TreeAverage:
+        if self._average is None:
+            self._unused.dismiss()
+            self._average = self._connect(device)
+        return self._average
 
     def _find_model(self, parameters: Sequence[Tensor], average: TreeAverage) -> DistributedDataParallel | None:
         """Return the DDP of a bucket. Its parameters are numbered in the model's order, which no bucket changes."""

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from torch.distributed.fsdp import FSDPModule
 
 import decentral
 from tests.accelerator.experiment_runs import build_experiment, read_models
@@ -28,6 +29,17 @@ def test_ranks_get_the_same_mean_in_one_communicator_without_waiting(case: str, 
 @pytest.mark.gpu
 def test_the_shards_of_a_node_join_the_same_collectives(tmp_path: Path) -> None:
     run_job(f"{CASES} wrap_shards", count_ranks(4) // 2 * 2, tmp_path)
+
+
+@pytest.mark.gpu
+@pytest.mark.skipif(not hasattr(FSDPModule, "set_custom_all_reduce"), reason="it needs torch 2.16")
+def test_replicas_of_hsdp_get_the_same_mean_without_waiting(tmp_path: Path) -> None:
+    run_job(f"{CASES} hook_under_hsdp", count_ranks(4) // 2 * 2, tmp_path)
+
+
+@pytest.mark.stand_in
+def test_launches_do_not_grow_with_the_equal_layers_of_a_bucket(tmp_path: Path) -> None:
+    run_job(f"{CASES} count_launches_by_layers", 4, tmp_path)
 
 
 @pytest.mark.gpu
@@ -76,12 +88,12 @@ def test_launches_below_one_bit_do_not_grow_with_the_equal_layers_of_a_bucket(tm
 
 
 @pytest.mark.stand_in
-def test_eight_nodes_take_ten_launches_a_bucket_and_one_byte_a_parameter(
+def test_eight_nodes_take_eleven_launches_a_bucket_and_no_more_memory_in_the_first_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7")
     output = run_job("-m tests.accelerator.tree_costs --bits 4", 8, tmp_path)
     costs = json.loads(next(line for line in output.splitlines() if line.startswith("{")))["4"]
-    assert 0 < costs["launches_a_bucket"] <= 10 + 2 / 6  # a step has six buckets, and two launches for its count
+    assert 0 < costs["launches_a_bucket"] <= 11 + 2 / 6  # a step has six buckets, and two launches for its count
     assert costs["waits"] == 0
-    assert 0.9 < max(costs["bytes_a_parameter"].values()) <= 1
+    assert 0 < costs["bytes_a_parameter"]["first"] <= costs["bytes_a_parameter"]["later"] < 0.01

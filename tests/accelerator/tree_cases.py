@@ -323,6 +323,49 @@ def wrap_shards() -> None:
     decentral.shutdown()
 
 
+def hook_under_hsdp() -> None:
+    """After the hook's review of its first steps, the host waits for nothing."""
+    from tests.integrations import hsdp_hook_cases as hsdp
+
+    os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"  # HSDP has two communicators, also without the hook
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    mesh = hsdp.build_mesh((2, dist.get_world_size() // 2), "cuda")
+    for bits, limit in ((4, 0.2), (0.5, 0.9)):
+        model = hsdp.compare_with_torch(mesh, hsdp.accumulate, limit, "complete", bits)
+        for step in range(DDP_TIMED_STEPS):
+            hsdp.run_backward(model, step)
+        with forbid_waits(), torch.autograd.set_multithreading_enabled(False):  # waits are counted by thread
+            hsdp.run_backward(model, 0)
+    dist.destroy_process_group()
+
+
+def count_launches_by_layers() -> None:
+    """The hook's launches for one bucket are the same with two equal layers and with seven."""
+    records.skip_triton_kernels()
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+
+    def count_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        before = records.count_launches()
+        future = decentral.tree_hook(state, bucket)
+        launches[-1] = records.count_launches() - before
+        return future
+
+    for bits, ranks_per_node in ((4, 1), (2, 2)):
+        launches = []
+        for depth in (2, 7):
+            launches.append(0)
+            layers = nn.Sequential(*(nn.Linear(128, 128, device="cuda") for _ in range(depth)))
+            model = DistributedDataParallel(layers, bucket_cap_mb=25)
+            model.register_comm_hook(decentral.TreeState(bits=bits, ranks_per_node=ranks_per_node), count_hook)
+            for _ in range(3):
+                model.zero_grad()
+                model(torch.randn(4, 128, device="cuda")).sum().backward()
+        assert 0 < launches[0] == launches[1], (bits, ranks_per_node, launches)
+    dist.destroy_process_group()
+
+
 def train_by_lightning() -> None:
     import lightning
     from lightning.pytorch.strategies import DDPStrategy

@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import torch
 
 from docs.generators import api_page
 from tests.integrations.loop.conftest import without_launcher  # noqa: F401
@@ -38,6 +39,8 @@ def test_every_function_has_an_example() -> None:
 def test_an_example_runs(module: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if name in PACKAGES and find_spec(PACKAGES[name]) is None:
         pytest.skip(f"needs {PACKAGES[name]}")
+    if name == "register_hsdp_hook" and torch.__version__ < "2.16":
+        pytest.skip("needs torch 2.16")
     example = EXAMPLES[module, name]
     monkeypatch.chdir(tmp_path)
     names = dict(vars(import_module(module)))

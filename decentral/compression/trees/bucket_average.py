@@ -30,7 +30,7 @@ class Accumulated(NamedTuple):
     """The earlier mean that a gradient contains."""
 
     mean: Tensor  # (d,), in the gradient's dtype; the average changes it
-    copies: int  # the ranks whose gradients have been added up in this one
+    copies: int  # the ranks whose gradients have been added up in this one; 0 if FSDP adds to the mean later
 
 
 @dataclass(frozen=True)
@@ -136,7 +136,7 @@ class BucketAverage(ABC):
             self._gradient.sub_(mean, alpha=copies)
 
     def _add_accumulated(self) -> None:
-        if self._accumulated is not None:
+        if self._accumulated is not None and self._accumulated.copies:
             self._gradient.add_(self._accumulated.mean)
 
     def _restore_zeros(self, union: Sequence[Tensor]) -> None:

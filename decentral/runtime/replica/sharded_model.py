@@ -28,8 +28,9 @@ def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
         ranks = set(mesh.mesh.flatten().tolist())
         if not ranks <= allowed:
             raise ConfigError(
-                f"parameter {name} is sharded over ranks {min(ranks)} to {max(ranks)}; required: over ranks of one "
-                f"node, here {min(allowed)} to {max(allowed)}; pass mesh=decentral.node_mesh() to fully_shard"
+                f"found parameter {name} on a mesh of the ranks {min(ranks)} to {max(ranks)}; required: ranks of one "
+                f"node, here {min(allowed)} to {max(allowed)}; pass mesh=decentral.node_mesh() to fully_shard, or "
+                "under HSDP replace wrap by decentral.register_hsdp_hook(model)"
             )
 
 

@@ -10,7 +10,7 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 
 from decentral.compression.trees.bit_choice import BitSetting
-from decentral.compression.trees.block_codes import has_error_feedback, is_rotated
+from decentral.compression.trees.block_codes import has_error_feedback, is_factorized, is_rotated
 from decentral.compression.trees.bucket_average import Accumulated, BucketAverage
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix, flatten_as_in_bucket
@@ -51,6 +51,7 @@ class TreeAverage:
 
     Attributes:
         accumulation: keeps the means to which a script adds further gradients.
+        includes_means: whether the buckets contain those. Under HSDP, a bucket is added to them after its average.
         masks: the parameters whose zeros are kept.
         bucket_bytes: from which on a bucket is full, the same on all ranks. One that goes on is cut into runs.
         meter: times the steps, and has their bits.
@@ -67,6 +68,7 @@ class TreeAverage:
         self._last_index = inf
         self._count: StepCount | None = None  # of the latest step
         self.accumulation = Accumulation()
+        self.includes_means = True
         self.masks = Masks()
         self.bucket_bytes: float = DEFAULT_BUCKET_BYTES
         if self._terms > 1:
@@ -179,7 +181,8 @@ class TreeAverage:
         weights: list[Weights] = []
         means: list[Tensor | None] = []
         if is_rotated(self._bits):
-            means = self.accumulation.pop_means(parameters)
+            if self.includes_means or is_factorized(self._bits):  # factors ask whether the last pass has been kept
+                means = self.accumulation.pop_means(parameters)
             for number, parameter, matrix in zip(numbers, parameters, matrices, strict=True):
                 read = partial(self._cut_own, parameter, parameter, matrix)
                 weights.append(Weights(number, count_gradient_hooks(parameter), parameter.is_cpu, read))
@@ -188,7 +191,8 @@ class TreeAverage:
         def prepare(own: Tensor) -> BucketAverage:
             accumulated = None
             if any(mean is not None for mean in means):
-                accumulated = Accumulated(self._join_means(means, parameters, matrices, own), len(node_ranks))
+                copies = len(node_ranks) if self.includes_means else 0
+                accumulated = Accumulated(self._join_means(means, parameters, matrices, own), copies)
             return begin(own, accumulated)
 
         return prepare

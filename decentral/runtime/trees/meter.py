@@ -71,7 +71,8 @@ class GainMeter:
     Attributes:
         bits: of the step under way.
         steps: that have begun.
-        has_reported: whether the line on the present bits has been logged, as rank 0 does.
+        has_reported: whether the line on the present bits has been logged, or left to another rank.
+        is_silent: whether another rank logs that line.
         max_in_node: as in `TreeProbe`. The owner of ranks that hold shards sets it before the first step.
     """
 
@@ -85,6 +86,7 @@ class GainMeter:
             self.bits = 32  # nothing leaves the node
         self.steps = 0
         self.has_reported = False
+        self.is_silent = place.rank > 0
         self.max_in_node: Callable[[float], float] = float
         self.times = StepTimes(lanes, _StageBytes(place).count)
         self.times.leave_out(WARM_UP_STEPS)
@@ -189,7 +191,7 @@ class GainMeter:
 
     def _report(self, review: Review) -> None:
         self.has_reported = True
-        if self._place.rank:
+        if self.is_silent:
             return
         step_s = self._measure_step_s(review)
         waited_s = median(step.waited_s for step in self.times.recent)

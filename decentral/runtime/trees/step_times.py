@@ -95,6 +95,7 @@ class StepTimes:
     Attributes:
         recent: the latest finished steps.
         times_codec: whether the work of each stage is timed too.
+        pass_stream: the GPU's stream of the backward pass, if buckets are submitted on another.
     """
 
     def __init__(self, lanes: Lanes, count_bytes: Callable[[Stage[Tensor]], int]) -> None:
@@ -112,14 +113,27 @@ class StepTimes:
         self._bytes_sent = 0
         self.recent = deque[TimedStep](maxlen=_KEPT_STEPS)
         self.times_codec = False
+        self.pass_stream: Any = None
 
     def submit(self, job: Job, result: Tensor, bucket: Bucket) -> Future[Tensor]:
         """Do what `Lanes.submit` does."""
-        record = _Record(bucket, self._clock.mark())
+        record = _Record(bucket, self._mark_pass())
         future = self._lanes.submit(partial(self._perform, job, record), result)
-        record.resumed = self._clock.mark()
+        record.resumed = self._mark_pass()
         self._open.append(record)
         return future
+
+    def wait(self, future: Future[Tensor]) -> None:
+        """Wait for the latest bucket within the backward pass, and do not count that as compute."""
+        future.wait()
+        if self._open:
+            self._open[-1].resumed = self._mark_pass()
+
+    def _mark_pass(self) -> Any:
+        if self.pass_stream is None:
+            return self._clock.mark()
+        with torch.cuda.stream(self.pass_stream):
+            return self._clock.mark()
 
     def _perform(self, job: Job, record: _Record, run: RunStages) -> None:
         job(partial(self._run, record, run))
