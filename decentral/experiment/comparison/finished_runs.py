@@ -94,6 +94,8 @@ class FinishedRuns:
     def _move_aside(self, name: str) -> None:
         """Move what this process sees of a finished run. Only the disk of the process that `writes` has its result."""
         run = self.folder / name
+        if not run.exists():
+            return
         with lock_among_ranks(self.folder):
             if not any((run / mark).exists() for mark in (RESULT_FILE, "models")):
                 return
