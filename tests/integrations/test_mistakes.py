@@ -25,7 +25,7 @@ MISTAKES = {
     "no init": ("decentral.wrap(model, optimizer)", "decentral.init() has not been called"),
     "wrap": ('decentral.init(); decentral.wrap(model, optimizer, algorithm="dsg")', "did you mean 'dsgd'?"),
     "keyword": ("decentral.init(); decentral.wrap(model, optimizer, bits=4)", 'as in algorithm={"name": "dsgd"'),
-    "hook": ("decentral.TreeState(bits=3)", "found bits=3; required: one of 1, 2, 4"),
+    "hook": ("decentral.TreeState(bits=3)", "found bits=3; required: a number from 0.1 to 1, one of 1, 2, 4"),
     "torch's hook is last": (
         'decentral.init(); torch.distributed.init_process_group("gloo"); decentral.wrap(model, optimizer, samples=0)',
         "found samples=0",
