@@ -4,11 +4,14 @@ import json
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from decentral.experiment.script_comparison.advice import Advice
 from decentral.experiment.script_comparison.running import run_command
+from decentral.integrations.loop.arguments.overrides import MEASUREMENT, Overrides
+from decentral.integrations.loop.measurement.step_log import Measurement
 from tests.cli.conftest import Command, decentral  # noqa: F401
 
 pytestmark = [pytest.mark.unforked, pytest.mark.timeout(300)]
@@ -65,6 +68,15 @@ def test_an_unchanged_script_gets_its_ratio_after_ten_steps(kind: str, decentral
     assert advice.keys() == {"bits", "ratio", "speedup", "ranks_per_node", "line"}
     assert advice["speedup"] > 0
     assert read_last_step("script") == "step 9 hook tree_hook"
+
+
+def test_a_rank_writes_into_the_folder_of_its_own_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a `decentral compare` on each host, the second found no log, and went on to a run without the first."""
+    of_first = json.dumps({MEASUREMENT: Measurement("first", steps=5).to_json()})
+    ranks = SimpleNamespace(broadcast_text=lambda *_: of_first)
+    assert Overrides.of_job(ranks).measurement == Measurement("first", steps=5)
+    monkeypatch.setenv(MEASUREMENT, Measurement("second", steps=9).to_json())
+    assert Overrides.of_job(ranks).measurement == Measurement("second", steps=5)
 
 
 def test_the_line_is_advised_only_if_it_pays() -> None:

@@ -8,7 +8,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -76,6 +76,7 @@ class Overrides:
         """Return the overrides of rank 0's environment. All ranks call this method together.
 
         Some launchers pass variables only to the ranks on their own host, so the other ranks' variables are ignored.
+        Only its measurement's folder is a rank's own, since each host may run `decentral compare`.
 
         Raises:
             SystemExit: a value is invalid; rank 0 says so in one line.
@@ -83,11 +84,15 @@ class Overrides:
         names = (ALGORITHM, TOPOLOGY, RATE, MEASUREMENT, EMULATE)
         variables = {name: os.environ[name] for name in names if os.environ.get(name, "").strip()}
         try:
-            return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(variables))))
+            common = cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(variables))))
         except ConfigError as error:
             if world.is_first:
                 print_stderr(str(error))
             raise SystemExit(error.exit_code) from error
+        if common.measurement is None or MEASUREMENT not in variables:
+            return common
+        folder = Measurement.from_json(variables[MEASUREMENT]).folder
+        return replace(common, measurement=replace(common.measurement, folder=folder))
 
     def apply(self, arguments: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:
         """Return the keyword arguments for `Session.wrap`: the script's `arguments`, with the overrides applied."""
