@@ -156,7 +156,7 @@ def count_launches_of_factors(layers: int) -> int:
     for _ in range(3):
         model.zero_grad()
         model(gradients).backward()
-    return counts[-1] - len(gradients)  # the stand-in counts each tensor of `_foreach_copy_`, which is one launch
+    return counts[-1]
 
 
 def hook_below_one_bit() -> None:

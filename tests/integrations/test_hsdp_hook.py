@@ -8,7 +8,7 @@ from torch.distributed.fsdp import FSDPModule
 
 import decentral
 from decentral.errors import ConfigError, MissingEnvironmentError
-from tests.integrations.test_tree_hook import assert_clean_job
+from tests.integrations.tree_hook_ranks import assert_clean_job
 
 
 @pytest.mark.processes

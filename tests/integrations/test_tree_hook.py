@@ -11,11 +11,10 @@ import decentral
 from decentral.errors import ConfigError
 from tests.integrations.tree_hook_ranks import (
     ALL_ROWS_VARIABLE,
-    PATIENCE_S,
     RANKS,
+    assert_clean_job,
     build_environment,
-    read_logs,
-    start_ranks,
+    run_job,
 )
 from tests.support import mpirun
 from tests.support.combinations import for_each
@@ -38,19 +37,6 @@ for topology in ("ring", "auto"):
     assert_averages(decentral.TreeState(topology))
 dist.destroy_process_group() if sys.argv[1] == "torch" else decentral.shutdown()
 """
-
-
-def run_job(folder: Path, module: str, *words: str) -> tuple[list[int], list[str]]:
-    """Return the exit code and the stderr of each rank."""
-    with start_ranks(folder, module, *words) as ranks:
-        codes = [rank.wait(PATIENCE_S) for rank in ranks]
-    return codes, read_logs(folder)
-
-
-def assert_clean_job(folder: Path, module: str, *words: str) -> None:
-    codes, logs = run_job(folder, module, *words)
-    assert not any(logs), "\n".join(logs)
-    assert codes == [0] * RANKS
 
 
 @for_each(bits=[0, 0.09, 1.5, 3, 64, -4, float("nan"), "4", True, None])

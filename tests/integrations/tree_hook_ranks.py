@@ -64,6 +64,19 @@ def read_logs(folder: Path) -> list[str]:
     return [(folder / f"log-{rank}").read_text() for rank in range(RANKS)]
 
 
+def run_job(folder: Path, module: str, *words: str) -> tuple[list[int], list[str]]:
+    """Return the exit code and the stderr of each rank."""
+    with start_ranks(folder, module, *words) as ranks:
+        codes = [rank.wait(PATIENCE_S) for rank in ranks]
+    return codes, read_logs(folder)
+
+
+def assert_clean_job(folder: Path, module: str, *words: str) -> None:
+    codes, logs = run_job(folder, module, *words)
+    assert not any(logs), "\n".join(logs)
+    assert codes == [0] * RANKS
+
+
 def select_rows(rows: Iterable[Row], quick: int = 1) -> list[Row]:
     """Return all rows of a loop in the long test, and only the first ones in the quick test."""
     return [*rows][: None if ALL_ROWS_VARIABLE in os.environ else quick]
