@@ -27,6 +27,7 @@ from decentral.primitives.loops.short_blocks import (
 )
 from decentral.primitives.loops.tiles import (
     BLOCKS,
+    LINE_BYTES,
     TILE,
     allocate_lines,
     create_tile,
@@ -58,7 +59,7 @@ An addition takes along the scaling of its target before it: it adds to the `bas
 
 def call_loop(dtype: str) -> None:
     """Make numba load the loop for vectors of a NumPy type."""
-    _run_tiles(np.zeros(0, _STEP), np.zeros(0, dtype), np.zeros(0, np.int64), 0, 0, 0, 0)
+    _run_tiles(np.zeros(0, _STEP), np.zeros(0, dtype), np.zeros(0, np.int64), 0, 0, 0, 0, 0)
 
 
 LOADERS = {torch.float32: Loader(call_loop, "float32"), torch.float64: Loader(call_loop, "float64")}
@@ -71,7 +72,8 @@ def sweep(like: Tensor, outline: Outline, operands: Operands, threads: int) -> f
         return NotImplemented  # type: ignore[no-any-return]
     steps, temporaries = _tabulate(outline, len(operands.vectors))
     factors = np.array([*operands.factors, 1.0], np.float32 if dtype is torch.float32 else np.float64)
-    arguments = (steps, factors, _list_addresses(outline, operands, size, dtype), temporaries, size)
+    addresses = _list_addresses(outline, operands, size, dtype)
+    arguments = (steps, factors, addresses, len(operands.vectors), temporaries, size)
     parts = min(threads, size // LEAST_THREAD_ELEMENTS)
     if parts > 1:
         first, *others = pairwise([*(size * part // parts // TILE * TILE for part in range(parts)), size])
@@ -118,21 +120,28 @@ def _list_addresses(outline: Outline, operands: Operands, size: int, dtype: torc
     return np.array([tensor.data_ptr() for tensor in operands.vectors + operands.messages], np.int64)
 
 
-def _run_tiles(steps: Any, factors: Any, addresses: Any, temporaries: int, size: int, first: int, stop: int) -> float:
+def _run_tiles(
+    steps: Any, factors: Any, addresses: Any, vectors: int, temporaries: int, size: int, first: int, stop: int
+) -> float:
     """Take the elements from `first` to `stop` through all steps, and return the sum of the measured squares."""
     kept = allocate_lines(temporaries * TILE, factors.dtype)
-    return _run_steps(steps, factors, addresses, create_tile(), kept, size, first, stop)  # type: ignore[no-any-return]
+    return float(_run_steps(steps, factors, addresses, vectors, create_tile(), kept, size, first, stop))
 
 
 @jit
 def _run_steps(
-    steps: Any, factors: Any, addresses: Any, tiles: Any, kept: Any, size: Any, first: Any, stop: Any
+    steps: Any, factors: Any, addresses: Any, vectors: Any, tiles: Any, kept: Any, size: Any, first: Any, stop: Any
 ) -> Any:
     tile = tiles[0]
     squares = 0.0
+    share = -(-TILE * factors.itemsize // (LINE_BYTES * max(len(steps), 1))) * LINE_BYTES  # that each step touches
     for start in range(first, stop, TILE):
         count = min(TILE, stop - start)
+        ahead = (start + TILE) * factors.itemsize
+        end = min(start + 2 * TILE, stop) * factors.itemsize
         for step in steps:
+            _touch(tile, addresses, vectors, ahead, min(ahead + share, end))
+            ahead += share
             factor = factors[uint(step.operation)]
             target = view_address(_locate(step.target, start, addresses, kept), count, factors)
             source = view_address(_locate(step.source, start, addresses, kept), count, factors)
@@ -165,6 +174,24 @@ def _locate(place: Any, start: Any, addresses: Any, kept: Any) -> Any:
     if place < 0:
         return np.int64(kept.ctypes.data) + (-place - 1) * TILE * kept.itemsize
     return addresses[place] + start * kept.itemsize
+
+
+@tile_step
+def _touch(tile: Any, addresses: Any, vectors: Any, first: Any, stop: Any) -> None:
+    """Read a byte of each cache line from byte `first` to `stop` of all vectors, so that it is there when it is needed.
+
+    The processor fetches ahead only at a steady pace. A step that reads a whole tile from main memory outruns it, and
+    waits. So each step touches its share of the next tile. Leaving lines out is slower than touching none.
+    """
+    if first < stop:
+        touched = np.uint8(0)
+        for vector in range(vectors):
+            content = view_address(addresses[vector], stop, tile.codes)
+            at = first
+            while at < stop:
+                touched = np.uint8(touched ^ content[uint(at)])
+                at += LINE_BYTES
+        tile.packed[0] ^= touched  # or the reads would be optimized away
 
 
 @tile_step

@@ -42,7 +42,7 @@ _PLACES |= {  # the same memory in wider words
     "packed_words": ((np.uint64, TILE // 8), _PLACES["packed"][1]),
 }
 _TILE = np.dtype(cast(Any, _PLACES))
-_LINE_BYTES = 64
+LINE_BYTES = 64
 
 
 view_address = import_subroutine("decentral.primitives.loops.addresses", "view_address")
@@ -57,8 +57,8 @@ def create_tile() -> NDArray[Any]:
 
 def allocate_lines(size: int, dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return zeros that begin with a cache line, so that no vector access touches two lines."""
-    memory = np.zeros(size * dtype.itemsize + _LINE_BYTES, np.uint8)
-    return np.ndarray(size, dtype, memory, -memory.ctypes.data % _LINE_BYTES)
+    memory = np.zeros(size * dtype.itemsize + LINE_BYTES, np.uint8)
+    return np.ndarray(size, dtype, memory, -memory.ctypes.data % LINE_BYTES)
 
 
 @subroutine
