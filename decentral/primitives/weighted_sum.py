@@ -31,12 +31,12 @@ def once_warm(operation: Primitive[P, R]) -> Callable[P, R]:
 
 
 def use_loops(dtype: torch.dtype) -> None:
-    """Use the loops from now on, and load that of `sum_into`. Few methods need the others, which wait for their use."""
+    """Use the loops from now on, and start numba with the shortest. Methods differ in which others they call."""
     global _is_warm
     if dtype in DTYPES:
         _is_warm = True
         x = torch.zeros(1, dtype=dtype, device="cpu")
-        sum_into(x, [1.0], [x])
+        add_at_(x, x.long(), 1.0, x)
 
 
 def warm_up(dtype: torch.dtype) -> None:
@@ -44,6 +44,7 @@ def warm_up(dtype: torch.dtype) -> None:
     use_loops(dtype)
     if dtype in DTYPES:
         x, y, out = (torch.zeros(1, dtype=dtype, device="cpu") for _ in range(3))
+        sum_into(out, [1.0], [x])
         discard_rounding(x, y, 1, out=out)
         for total in {dtype, torch.float64}:
             add_weighted_(out.to(total), [1.0], [y], x, dtype)

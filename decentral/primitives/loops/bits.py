@@ -17,7 +17,7 @@ def pack_bits(codes: Tensor, bits: int) -> Tensor:
     words = codes.to(choose_code_dtype(bits)).contiguous().numpy()
     whole = _count_vectorized(len(words), bits)
     if whole:
-        pack_bytes(packed.numpy(), words[:whole], bits)
+        _pack_bytes(packed.numpy(), words[:whole], bits)
     if whole < len(words):
         _pack_serially(packed.numpy()[whole * bits // 8 :], words[whole:], bits)
     return packed
@@ -29,7 +29,7 @@ def unpack_bits(packed: Tensor, bits: int, size: int) -> Tensor:
     assert len(content) >= count_packed_bytes(size, bits)
     whole = _count_vectorized(size, bits)
     if whole:
-        unpack_bytes(codes.numpy()[:whole], content, bits)
+        _unpack_bytes(codes.numpy()[:whole], content, bits)
     if whole < size:
         _unpack_serially(codes.numpy()[whole:], content[whole * bits // 8 :], bits)
     return codes
@@ -40,14 +40,14 @@ def _count_vectorized(size: int, bits: int) -> int:
 
 
 @jit
-def pack_bytes(packed: Any, codes: Any, bits: Any) -> None:
+def _pack_bytes(packed: Any, codes: Any, bits: Any) -> None:
     """Pack codes of uint8 that fill whole bytes at 1, 2, 4 or 8 bits."""
     fill_bytes(packed, codes.size * bits >> 3, codes, codes[: codes.size & ~3].view(np.uint32), bits)
 
 
 @jit
-def unpack_bytes(codes: Any, packed: Any, bits: Any) -> None:
-    """Fill `codes` with what `pack_bytes` has packed."""
+def _unpack_bytes(codes: Any, packed: Any, bits: Any) -> None:
+    """Fill `codes` with what `_pack_bytes` has packed."""
     split_bytes(packed, codes.size * bits >> 3, codes, codes[: codes.size & ~3].view(np.uint32), bits)
 
 

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from decentral.compiled import subroutine
-from decentral.primitives.loops.bits import pack_bytes
+from decentral.primitives.loops.bits import fill_bytes, split_bytes
+from decentral.primitives.loops.tiles import view_address
 
 CHUNK = 1 << 10
 """Elements that are processed at a time."""
@@ -20,6 +21,9 @@ KEY_TYPES = {4: np.int32, 8: np.int64}
 """The integers that hold the bits of a number, by its bytes."""
 _ZERO = torch.from_numpy(np.zeros(1, np.int64))
 _ABSENT = {dtype: np.empty(0, number) for dtype, number in NUMBER_TYPES.items()}
+_BYTES = np.empty(0, np.uint8)
+_QUADS = np.empty(0, np.uint32)
+"""Give their types to `view_address`, which compiles faster than slices and `view` do."""
 
 
 def are_flat(first: Tensor, *others: Tensor | None) -> bool:
@@ -71,7 +75,16 @@ def count_nonfinite(x: Any, reference: Any, start: Any, stop: Any) -> Any:
 @subroutine
 def pack_chunk(codes: Any, start: Any, staged: Any, size: Any, bits: Any) -> None:
     """Pack the first `size` of `staged: (CHUNK,)` as the codes from number `start` on, and fill their last byte."""
-    filled = size + -size % (8 // bits)
-    for i in range(size, filled):
+    count = (size * bits + 7) >> 3
+    for i in range(size, count * 8 // bits):
         staged[i] = 0
-    pack_bytes(codes[start * bits >> 3 :], staged[:filled], bits)
+    packed = view_address(np.int64(codes.ctypes.data) + (start * bits >> 3), count, _BYTES)
+    fill_bytes(packed, count, staged, view_address(np.int64(staged.ctypes.data), CHUNK // 4, _QUADS), bits)
+
+
+@subroutine
+def unpack_chunk(staged: Any, codes: Any, start: Any, size: Any, bits: Any) -> None:
+    """Write `size` codes, from number `start` on, to `staged: (CHUNK,)`."""
+    count = (size * bits + 7) >> 3
+    packed = view_address(np.int64(codes.ctypes.data) + (start * bits >> 3), count, _BYTES)
+    split_bytes(packed, count, staged, view_address(np.int64(staged.ctypes.data), CHUNK // 4, _QUADS), bits)

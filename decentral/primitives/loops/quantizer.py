@@ -12,7 +12,6 @@ from torch import Tensor
 
 from decentral.compiled import jit, subroutine
 from decentral.primitives.bits import pack_bits, unpack_bits
-from decentral.primitives.loops.bits import unpack_bytes
 from decentral.primitives.loops.chunks import (
     CHUNK,
     KEY_TYPES,
@@ -24,6 +23,7 @@ from decentral.primitives.loops.chunks import (
     to_array,
     to_count,
     to_optional_array,
+    unpack_chunk,
 )
 from decentral.primitives.loops.random_words import draw_word, split_stream
 from decentral.primitives.quantizer import BELOW_ONE, LEAST_SCALE, LEAST_WIDE_SCALE, Blocks, Quantizer
@@ -184,7 +184,7 @@ def _encode(
         else:
             for i in range(stop - start):
                 staged[i] = levels[i] + offset
-            pack_chunk(codes.view(np.uint8), start, staged, stop - start, bits)
+            pack_chunk(codes, start, staged, stop - start, bits)
     return nonfinite, overflowed
 
 
@@ -274,19 +274,20 @@ def _decode(
     """A level is `(code ^ sign_bit) - offset`; at one bit it is 1 or -1."""
     number = norms.dtype.type
     staged = np.empty(CHUNK, codes.dtype)
+    unpacked = staged if bits < 8 else codes
     is_sign = bits == 1
     block = 0
     for start in range(0, target.size, CHUNK):
         stop = min(start + CHUNK, target.size)
-        unpacked = codes[start:stop] if bits == 8 else staged[: stop - start + (start - stop) % (8 // bits)]
         if bits < 8:
-            unpack_bytes(unpacked.view(np.uint8), codes.view(np.uint8)[start * bits >> 3 :], bits)
+            unpack_chunk(staged, codes, start, stop - start, bits)
+        first = start if bits < 8 else 0
         at = start
         while at < stop:
             size = min(stop, ends[block]) - at
             worth = units[block] * norms[block]
             for i in range(size):
-                code = unpacked[np.uintp(at - start + i)]
+                code = unpacked[np.uintp(at - first + i)]
                 value = number(np.int32((code ^ sign_bit) - offset)) * worth
                 if is_sign:
                     value = -worth if code else worth

@@ -7,7 +7,6 @@ import torch
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.primitives.loops.bits import unpack_bytes
 from decentral.primitives.loops.chunks import (
     CHUNK,
     NUMBER_TYPES,
@@ -18,6 +17,7 @@ from decentral.primitives.loops.chunks import (
     to_array,
     to_count,
     to_optional_array,
+    unpack_chunk,
 )
 
 
@@ -62,7 +62,7 @@ def _add(target: Any, weight: Any, is_added: Any, signs: Any, row: Any) -> None:
     for first in range(0, target.size, row.size):
         for start in range(0, min(row.size, target.size - first), CHUNK):
             size = min(CHUNK, row.size - start, target.size - first - start)
-            unpack_bytes(bits[: size + -size % 8], signs[first // row.size, start >> 3 :], 1)
+            unpack_chunk(bits, signs[first // row.size], start, size, 1)
             for i in range(size):
                 place = np.uintp(first + start + i)
                 term = weight * row[np.uintp(start + i)]
@@ -79,7 +79,7 @@ def _sum(row: Any, signs: Any, x: Any, reference: Any) -> Any:
     for first in range(0, x.size, row.size):
         for start in range(0, min(row.size, x.size - first), CHUNK):
             size = min(CHUNK, row.size - start, x.size - first - start)
-            unpack_bytes(bits[: size + -size % 8], signs[first // row.size, start >> 3 :], 1)
+            unpack_chunk(bits, signs[first // row.size], start, size, 1)
             load_difference(u, x, reference, first + start, size)
             for i in range(size):
                 row[np.uintp(start + i)] += -u[i] if bits[i] else u[i]
