@@ -668,7 +668,7 @@ HOOK_SCRIPT = """
 import sys, torch, decentral
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3200, 3125))
-model.register_comm_hook(decentral.TreeState(), decentral.tree_hook)
+model.register_comm_hook(decentral.TreeState(TOPOLOGY), decentral.tree_hook)
 model(torch.randn(2, 3200)).square().sum().backward()
 with open(f"modules-{torch.distributed.get_rank()}", "w") as file:
     print(*sys.modules, file=file)
@@ -679,11 +679,12 @@ torch.distributed.destroy_process_group()
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked
-def test_the_first_step_of_the_hook_waits_for_no_slow_import(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("topology", "needed"), [("complete", set()), ("ring", {"networkx"})])
+def test_the_first_step_of_the_hook_waits_for_no_slow_import(tmp_path: Path, topology: str, needed: set[str]) -> None:
     """Together they take four times as long as torch does to average these 10 million gradients."""
-    loaded = load_on_two_ranks(HOOK_SCRIPT, tmp_path)
+    loaded = load_on_two_ranks(HOOK_SCRIPT.replace("TOPOLOGY", repr(topology)), tmp_path)
     assert "decentral.primitives.hops" in loaded
-    assert not loaded & {"numba", "scipy", "pydantic", "networkx"}
+    assert loaded & {"numba", "scipy", "pydantic", "networkx"} == needed
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@ This module patches nothing in torch, and needs neither `decentral.init` nor `de
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, finalize, ref
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
     from decentral.runtime.launch.world import World
 
+PLAIN_ROUTES: dict[str, Callable[[int], Routes]] = {"complete": Routes.of_complete_graph, "ring": Routes.of_ring}
+"""The names for which the first step need not wait for pydantic and scipy, which the gallery imports."""
 _NUMBERS: "WeakKeyDictionary[Any, Iterator[int]]" = WeakKeyDictionary()
 """By process group, counts the states that have connected, which all ranks do in the same order."""
 
@@ -235,8 +237,8 @@ class TreeState:
                 f"found ranks_per_node={ranks_per_node} for {ranks} ranks; required: a divisor of {ranks}"
             )
         nodes = ranks // ranks_per_node
-        if isinstance(self.topology, str) and self.topology == "complete":
-            return Routes.of_complete_graph(nodes), ranks_per_node
+        if isinstance(self.topology, str) and self.topology in PLAIN_ROUTES:
+            return PLAIN_ROUTES[self.topology](nodes), ranks_per_node
         if _is_graph(self.topology):
             from decentral.topology.trees.graphs import read_graphs
 

@@ -9,6 +9,8 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
+from decentral.integrations.loop.arguments.settings import resolve_routes
+from decentral.integrations.tree_hook import PLAIN_ROUTES
 from tests.integrations.tree_hook_ranks import (
     ALL_ROWS_VARIABLE,
     RANKS,
@@ -132,3 +134,9 @@ def test_under_a_launcher(launcher: str, start: str, tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, env=build_environment(), capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("name", PLAIN_ROUTES)
+@pytest.mark.parametrize("nodes", [1, 2, 3, 12])
+def test_routes_that_need_no_gallery_are_those_of_the_gallery(name: str, nodes: int) -> None:
+    assert PLAIN_ROUTES[name](nodes).describe() == resolve_routes(name, nodes).describe()

@@ -49,6 +49,13 @@ class Routes:
         edges = np.stack(np.triu_indices(nodes, 1), axis=1)
         return Routes(None, TreeNetwork.of_edges(nodes, edges, np.zeros(len(edges))))
 
+    @staticmethod
+    def of_ring(nodes: int) -> "Routes":
+        """Return the routes of the gallery's ring, for callers that cannot wait for the gallery's imports."""
+        import networkx as nx
+
+        return Routes.of_graph(nx.cycle_graph(nodes)) if nodes > 1 else Routes.of_complete_graph(nodes)
+
     @cached_property
     def graph(self) -> "nx.Graph":
         """The graph. The hook's default does not ask for it, so its first step does not wait for networkx's import."""
