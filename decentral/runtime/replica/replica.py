@@ -301,11 +301,11 @@ class Replica:
         phase = ResetPhase.BEFORE_STEP if self.is_running else ResetPhase.BEFORE_ROUND
         self.node.peer.resets.record(is_reset, phase.of(self.round - self.origin))
 
-    @torch.no_grad()
     def read_statistics(self) -> dict[str, int | float]:
         """Return what a plain replica's communication adds to `decentral.stats`."""
         return {}
 
+    @torch.no_grad()
     def restart(self, keep: Collection[str] | None = None) -> None:
         """Initialize the method's state anew from the present model, except for the fields named in `keep`."""
         self.node.restart(None if keep is None else {name: getattr(self.state, name) for name in keep})

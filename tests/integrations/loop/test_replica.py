@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -154,3 +155,10 @@ def test_the_core_leaves_module_and_optimizer_without_hooks() -> None:
 
     assert on_ranks(NODES, on_core, wire=WIRE) == [[]] * NODES
     assert {"_forward_pre_hooks", "__reduce_ex__"} <= set(in_sessions(wrapped, NODES)[0])
+
+
+def test_a_restart_records_no_graph() -> None:
+    modes = []
+    node = SimpleNamespace(restart=lambda _: modes.append(torch.is_grad_enabled()))
+    Replica.restart(SimpleNamespace(node=node))
+    assert modes == [False]
