@@ -1,6 +1,6 @@
 """What `decentral compare` tells the user of an unchanged DDP script: its communication ratio, and the line to add."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Self
 
 from decentral.compression.trees.bit_choice import format_ratio
@@ -12,12 +12,13 @@ WORTHWHILE = 1.05
 
 @dataclass(frozen=True)
 class Advice:
-    """What the hook has measured and chosen in a few steps of the script; the fields are as in `decentral.stats`."""
+    """What the hook has measured and chosen in a few steps of the script; the numbers are as in `decentral.stats`."""
 
     bits: float
     ratio: float
     speedup: float
     ranks_per_node: int | None
+    is_on_subgroup: bool
 
     @classmethod
     def read(cls, logs: RunLogs) -> Self | None:
@@ -26,7 +27,7 @@ class Advice:
         if not events:
             return None
         slowest = min(events, key=lambda event: event["speedup"])
-        return cls(*(slowest[key] for key in ("bits", "ratio", "speedup", "ranks_per_node")))
+        return cls(*(slowest[field.name] for field in fields(cls)))
 
     @property
     def line(self) -> str | None:
@@ -34,7 +35,8 @@ class Advice:
         if self.speedup < WORTHWHILE:
             return None
         nodes = "" if self.ranks_per_node is None else f", ranks_per_node={self.ranks_per_node}"
-        return f"model.register_comm_hook(decentral.TreeState(bits={self.bits:g}{nodes}), decentral.tree_hook)"
+        group = ", process_group=model.process_group" if self.is_on_subgroup else ""
+        return f"model.register_comm_hook(decentral.TreeState(bits={self.bits:g}{nodes}{group}), decentral.tree_hook)"
 
     def describe(self) -> str:
         """Return the text for the user."""

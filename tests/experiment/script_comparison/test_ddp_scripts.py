@@ -65,7 +65,8 @@ def test_an_unchanged_script_gets_its_ratio_after_ten_steps(kind: str, decentral
     done = decentral("compare", "--out", "out", "--json", "--", *TORCHRUN, kind)
     assert done.code == 0, done.err
     advice = json.loads(done.out)
-    assert advice.keys() == {"bits", "ratio", "speedup", "ranks_per_node", "line"}
+    assert advice.keys() == {"bits", "ratio", "speedup", "ranks_per_node", "is_on_subgroup", "line"}
+    assert not advice["is_on_subgroup"]
     assert advice["speedup"] > 0
     assert read_last_step("script") == "step 9 hook tree_hook"
 
@@ -79,9 +80,14 @@ def test_a_rank_writes_into_the_folder_of_its_own_host(monkeypatch: pytest.Monke
     assert Overrides.of_job(ranks).measurement == Measurement("second", steps=5)
 
 
+def test_the_line_names_the_group_of_a_ddp_on_a_subgroup() -> None:
+    """Without it, the hook averages over all ranks, also those that hold other parts of the model."""
+    assert "(bits=2, process_group=model.process_group)" in Advice(2, 5.0, 3.0, None, is_on_subgroup=True).describe()
+
+
 def test_the_line_is_advised_only_if_it_pays() -> None:
-    assert "Keep DDP" in Advice(16, 0.1, 1.01, None).describe()
-    text = Advice(0.5, 23.4, 19.0, 8).describe()
+    assert "Keep DDP" in Advice(16, 0.1, 1.01, None, is_on_subgroup=False).describe()
+    text = Advice(0.5, 23.4, 19.0, 8, is_on_subgroup=False).describe()
     assert "ratio is 23." in text
     assert (
         "\n    model.register_comm_hook(decentral.TreeState(bits=0.5, ranks_per_node=8), decentral.tree_hook)\n" in text

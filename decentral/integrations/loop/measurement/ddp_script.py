@@ -88,6 +88,7 @@ class _Timer:
         trained = [parameter for parameter in ddp.parameters() if parameter.requires_grad]
         self._device = trained[0].device
         ranks = ddp.process_group.size()
+        self._is_on_subgroup = ranks < dist.get_world_size()
         self._ring_bytes = 2 * (ranks - 1) * sum(parameter.nbytes for parameter in trained) // ranks
 
     def see_forward(self, *, will_average: bool) -> None:
@@ -109,7 +110,8 @@ class _Timer:
             self._log.end_step(found["waited_s"], int(found["bytes_sent"]), self._device)
             return
         if "ratio" in found:
-            self._log.advise(found["bits"], found["ratio"], found["speedup"], self._state.ranks_per_node)
+            settings = {"ranks_per_node": self._state.ranks_per_node, "is_on_subgroup": self._is_on_subgroup}
+            self._log.advise(found["bits"], found["ratio"], found["speedup"], **settings)
         if found["steps"] >= REPORTED_STEPS:
             self._log.stop(self._steps)
 

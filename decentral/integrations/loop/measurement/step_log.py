@@ -145,9 +145,9 @@ class StepLog:
         place = {"size": self._size, "host": gethostname(), "cores": count_cores()}
         self._write(event="method", method=method, momentum=momentum, has_own_ddp=has_own_ddp, **place)
 
-    def advise(self, bits: float, ratio: float, speedup: float, ranks_per_node: object) -> None:
+    def advise(self, bits: float, ratio: float, speedup: float, **settings: object) -> None:
         """Record what the hook has measured in a script with plain DDP, and its settings."""
-        self._write(event="advice", bits=bits, ratio=ratio, speedup=speedup, ranks_per_node=ranks_per_node)
+        self._write(event="advice", bits=bits, ratio=ratio, speedup=speedup, **settings)
 
     @property
     def seconds(self) -> float:
