@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from decentral.compression.trees.bit_choice import BitSetting
 from decentral.compression.trees.matrix import Matrix
-from decentral.compression.trees.memory import TreeMemory
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.integrations.mistakes import entry_point
 from decentral.integrations.tree_hook import TreeState
@@ -123,7 +122,6 @@ class _AllReduce:
         self._shards = 1 if shard_group is None else shard_group.size()
         self._trees: TreeAverage | None = None
         self._averaged: set[int] = set()  # the numbers of the parameters of the step under way
-        self._last_steps: dict[int, int] = {}  # in which each parameter was averaged, by its number
 
     @exclude_from_compilation
     def __call__(self, tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> None:  # noqa: ARG002
@@ -153,7 +151,6 @@ class _AllReduce:
         if index == 0 and is_in_backward():
             call_after_backward(self._averaged.clear)
         self._averaged.update(numbers)
-        self._forget_missed_overflows(numbers, memory, memory.step + self._trees.begins_step(index))
         matrices = tuple(Matrix.of_shape(shard.shape) for shard in shards)
         self._trees.meter.times.wait(self._trees.average(gradient, index, parameters, matrices, memory))
 
@@ -169,15 +166,6 @@ class _AllReduce:
             average.meter.max_in_node = partial(_find_maximum, self._shard_group, device)
             average.meter.is_silent |= self._shard_group.rank() > 0
         return average
-
-    def _forget_missed_overflows(self, numbers: Sequence[int], memory: TreeMemory, step: int) -> None:
-        """The codec drops errors only in the step after an overflow, and FSDP leaves out what a step has not used."""
-        for number in numbers:
-            last_step = self._last_steps.get(number, step)
-            if last_step < step - 1 and number in memory.errors:
-                errors = memory.errors[number]
-                errors.masked_fill_((memory.nonfinite.max() >= last_step).to(errors.device), 0.0)
-            self._last_steps[number] = step
 
 
 def _view_shards(tensor: Tensor, shards: Sequence[ReducedShard]) -> list[Tensor]:

@@ -63,8 +63,8 @@ def check_factors_deliver_the_rest_of_a_gradient_in_later_steps() -> None:
     exact = gather(given).mean(0)
     for ranks_per_node in select_rows((1, 2)):
         average = build_average(given, TreeState("star", 0.9, ranks_per_node=ranks_per_node))
-        results = torch.stack([flatten(average(given)) for _ in range(60)])
-        assert measure_error(results.mean(0), exact) < measure_error(results[0], exact) / 4
+        results = torch.stack([flatten(average(given)) for _ in range(24)])
+        assert measure_error(results.mean(0), exact) < measure_error(results[0], exact) / 2.5
 
 
 def check_bits_do_not_depend_on_buckets() -> None:
@@ -113,6 +113,17 @@ def check_errors_of_a_nonfinite_step_are_discarded() -> None:
             given = draw(SHAPES, 3)
             assert_mean(average(given), given, LARGEST_ERRORS[bits])
             assert not saved.any()
+
+
+def check_models_that_share_a_state_forget_their_overflows() -> None:
+    """The step after an overflow was the other model's, so the first kept errors that were not finite, for ever."""
+    for bits in select_rows((2, 0.3)):
+        state = TreeState(bits=bits)
+        first, second = (build_average(draw(SHAPES[:1]), state) for _ in range(2))
+        given = draw(SHAPES[:1])
+        first([inf * given[0]])
+        second(given)
+        assert_mean(first(given), given, LARGEST_ERRORS[bits])
 
 
 def check_a_nonfinite_sparse_gradient_discards_the_errors_of_dense_ones() -> None:

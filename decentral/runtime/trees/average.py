@@ -66,6 +66,7 @@ class TreeAverage:
         self._plans: dict[tuple[Matrix, ...], BucketPlan] = {}
         self._has_collective = lanes.has_collectives and place.packing.has_all_stars
         self._last_index = inf
+        self._last_steps: dict[int, int] = {}  # in which each parameter was averaged, by its number
         self._count: StepCount | None = None  # of the latest step
         self.accumulation = Accumulation()
         self.includes_means = True
@@ -148,8 +149,9 @@ class TreeAverage:
         """Hand a dense bucket to a lane, or one run of its parameters."""
         device = self.lanes.device
         check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
-        prepare = self._prepare_shard(parameters, matrices, memory, count)
         node_ranks = self.place.node_ranks
+        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
+        prepare = self._prepare_shard(parameters, matrices, shard, memory, count)
         on_device = gradient.to(device)  # in this thread, whose stream has written the gradient
 
         def run_bucket(run: RunStages) -> None:
@@ -168,16 +170,21 @@ class TreeAverage:
             if values is not gradient:
                 gradient.copy_(values)
 
-        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
         return self.meter.times.submit(run_bucket, gradient, Bucket(shard, gradient.itemsize))
 
     def _prepare_shard(
-        self, parameters: Sequence[Tensor], matrices: tuple[Matrix, ...], memory: TreeMemory, count: StepCount
+        self,
+        parameters: Sequence[Tensor],
+        matrices: tuple[Matrix, ...],
+        shard: tuple[Matrix, ...],
+        memory: TreeMemory,
+        count: StepCount,
     ) -> Callable[[Tensor], BucketAverage]:
         """Return a function by which a lane begins the average of this rank's shard of a bucket."""
         node_ranks = self.place.node_ranks
-        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
         numbers = self.number_parameters(parameters)
+        if has_error_feedback(self._bits):
+            self._forget_missed_overflows(numbers, memory)
         weights: list[Weights] = []
         means: list[Tensor | None] = []
         if is_rotated(self._bits):
@@ -196,6 +203,18 @@ class TreeAverage:
             return begin(own, accumulated)
 
         return prepare
+
+    def _forget_missed_overflows(self, numbers: Sequence[int], memory: TreeMemory) -> None:
+        """Drop the errors of parameters that have missed the step after an overflow, in which the codec drops them.
+
+        FSDP leaves out what a step has not used, and models that share a state take turns.
+        """
+        for number in numbers:
+            last_step = self._last_steps.get(number, memory.step)
+            if last_step < memory.step - 1 and number in memory.errors:
+                errors = memory.errors[number]
+                errors.masked_fill_((memory.nonfinite.max() >= last_step).to(errors.device), 0.0)
+            self._last_steps[number] = memory.step
 
     def _join_means(
         self, means: Sequence[Tensor | None], parameters: Sequence[Tensor], matrices: Sequence[Matrix], like: Tensor
