@@ -10,9 +10,9 @@ from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
-from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_factorized, is_rotated
+from decentral.compression.trees.block_codes import FACTOR_BITS, is_factorized, is_rotated
 from decentral.compression.trees.factor_average import list_messages
-from decentral.compression.trees.factors import choose_rank, group_matrices
+from decentral.compression.trees.factors import choose_rank, count_dense_bytes, group_matrices
 from decentral.compression.trees.matrix import Matrix
 from decentral.topology.trees.packing import Packing
 
@@ -95,7 +95,7 @@ def count_message_bytes(matrices: Sequence[Matrix], bits: float) -> int:
     if is_factorized(bits):
         averages = list_messages(matrices, *group_matrices(matrices, bits, is_batched=False))
         return sum(count_message_bytes(each, FACTOR_BITS) for each in averages)
-    return sum(TREE_CODES[bits].count_bytes(matrix.size) + matrix.norm_bytes * is_rotated(bits) for matrix in matrices)
+    return sum(count_dense_bytes(matrix, bits) for matrix in matrices)
 
 
 def predict_delay_s(messages: Sequence[Message], links: TreeLinks, exchanges: int = 1) -> float:

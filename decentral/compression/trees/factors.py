@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from decentral.compression.orthonormal import orthonormalize
-from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES
+from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_rotated
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TRAILING_NUMBERS
 from decentral.primitives.quantizer import BLOCK
@@ -60,16 +60,17 @@ class Group(NamedTuple):
 def choose_rank(matrix: Matrix, bits: float) -> int:
     """Return the rank whose messages are nearest to so many bits an element; 0 if the whole matrix takes fewer."""
     element_bytes = TREE_CODES[FACTOR_BITS].count_bytes(BLOCK) / BLOCK
-    norm_bytes = min(sum(matrix) + _count_bytes(LEVEL), COUNTED_NORM_BITS / 8 * matrix.size)
+    norm_bytes = min(sum(matrix) + count_dense_bytes(LEVEL), COUNTED_NORM_BITS / 8 * matrix.size)
     rank = max(1, round((bits / 8 * matrix.size - norm_bytes) / (element_bytes * sum(matrix) + 4)))
     rank = min(rank, (matrix.rows - 1) // 4)  # so that R takes less than a byte for each element of the matrix
     group = Group([], matrix, rank)
-    is_smaller = sum(map(_count_bytes, (LEVEL, group.left, group.right))) < _count_bytes(matrix)
+    is_smaller = sum(map(count_dense_bytes, (LEVEL, group.left, group.right))) < count_dense_bytes(matrix)
     return rank if rank > 0 and is_smaller else 0
 
 
-def _count_bytes(matrix: Matrix) -> int:
-    return TREE_CODES[FACTOR_BITS].count_bytes(matrix.size) + matrix.norm_bytes
+def count_dense_bytes(matrix: Matrix, bits: float = FACTOR_BITS) -> int:
+    """Return the bytes of a message with each element of a matrix, and with its norms."""
+    return TREE_CODES[bits].count_bytes(matrix.size) + matrix.norm_bytes * is_rotated(bits)
 
 
 def group_matrices(matrices: Sequence[Matrix], bits: float, *, is_batched: bool) -> tuple[list[Group], list[int]]:
