@@ -3,11 +3,13 @@
 import gc
 import logging
 import pickle
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
 from unittest.mock import patch
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -16,14 +18,18 @@ import decentral
 from decentral.algorithms.centralized.tree_allreduce import count_bytes_sent
 from decentral.compression.trees.bit_choice import CANDIDATES, TreeLinks, choose_bits, count_message_bytes
 from decentral.compression.trees.matrix import Matrix
+from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 from decentral.runtime.trees import meter
+from decentral.runtime.trees.lanes import ThreadLanes
 from decentral.runtime.trees.meter import FIRST_REVIEW
 from decentral.runtime.trees.tree_probe import TreeProbe
 from decentral.topology.trees.routes import Routes
 from tests.integrations.tree_hook_ranks import (
     LARGEST_ERRORS,
     RANKS,
+    Prescribed,
+    add_hook,
     assert_mean,
     assert_same_on_ranks,
     build_average,
@@ -67,7 +73,6 @@ def record_events() -> Iterator[list[logging.LogRecord]]:
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
     logger = logging.getLogger("decentral")
-    gc.collect()  # the states of earlier cases
     with patch.object(handler, "emit", records.append):
         logging.disable(logging.NOTSET)
         logger.addHandler(handler)
@@ -100,6 +105,40 @@ def check_statistics_and_one_line() -> None:
             packing = Routes.of_complete_graph(RANKS // ranks_per_node).packing
             planned = count_bytes_sent(layout, packing, dist.get_rank() // ranks_per_node, 4)
             assert abs(found["bytes_sent"] / found["steps"] / planned - 1) < 0.002
+
+
+def check_a_review_waits_for_the_steps_that_are_under_way() -> None:
+    """Models that share a state take a step each in one backward pass, and the review found none that was finished."""
+    state = decentral.TreeState()
+    given = draw([(5,)])
+    models = [add_hook(Prescribed(given), state, init_sync=False) for _ in range(FIRST_REVIEW)]
+    reviews = threading.Event()
+    perform, open_probe = ThreadLanes._perform, meter.GainMeter._open_probe
+    with (
+        patch.object(ThreadLanes, "_perform", lambda *arguments: reviews.wait() and perform(*arguments)),
+        patch.object(meter.GainMeter, "_open_probe", lambda own: reviews.set() or open_probe(own)),
+        patch.object(TreeProbe, "measure", return_value=FREE),
+    ):
+        try:
+            sum(model(given) for model in models).backward()
+        finally:
+            reviews.set()
+    assert "ratio" in decentral.stats(state)
+
+
+def check_a_free_network_has_no_speedup() -> None:
+    """Steps that became shorter after the review, as they do after a warm-up, counted as a gain over DDP."""
+    run = Run(decentral.TreeState())
+    run.take(FIRST_REVIEW, FREE)
+    with patch.object(meter.GainMeter, "_measure_step_s", return_value=1e-9):
+        assert decentral.stats(run.state)["speedup"] == pytest.approx(1)
+
+
+def check_the_statistics_of_a_model_point_to_its_state() -> None:
+    model = add_hook(Prescribed(draw(SHAPES)), decentral.TreeState(), init_sync=False)
+    model(draw(SHAPES)).backward()
+    with pytest.raises(ConfigError, match="required: the TreeState"):
+        decentral.stats(model)
 
 
 def check_fixed_bits_stay_and_name_better_ones() -> None:

@@ -102,7 +102,7 @@ def check_join_with_a_rank_that_has_no_batch() -> None:
         model = distribute(build_network(), **options)
         with Join([model]):
             train(model, (0, 4, 1, 2)[dist.get_rank()])
-        with model.join(divide_by_initial_world_size=True):
+        with model.join(divide_by_initial_world_size=True):  # the ranks probe their links in the second of these steps
             train(model, (2, 1, 0, 1)[dist.get_rank()])
 
     for finds_unused in select_rows((False, True)):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from torch import nn
 from torch.optim import Optimizer
 
+from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.settings import SectionSpec
 from decentral.integrations.loop.job import (
     get_overrides,
@@ -347,4 +348,7 @@ def stats(optimizer: "Optimizer | nn.Module | TreeState") -> dict[str, int | flo
     hook = sys.modules.get("decentral.integrations.tree_hook")  # which a script with `wrap` need not load
     if hook is not None and isinstance(optimizer, hook.TreeState):
         return cast("TreeState", optimizer)._read_statistics()
+    is_ddp = hook is not None and isinstance(optimizer, nn.parallel.DistributedDataParallel)
+    if is_ddp and not (has_session() and get_session().is_wrapped(cast("nn.Module", optimizer))):
+        raise ConfigError("found a DistributedDataParallel; required: the TreeState that its hook was registered with")
     return get_session().find_wrapped(optimizer).read_statistics()

@@ -18,7 +18,6 @@ from decentral.compression.trees import bit_choice
 from decentral.compression.trees.bit_choice import CANDIDATES, BitSetting, Message, TreeLinks, compute_speed
 from decentral.compression.trees.memory import TreeMemory
 from decentral.runtime.events import log_event
-from decentral.runtime.transport.gpu.devices import synchronize
 from decentral.runtime.trees.lanes import Lanes
 from decentral.runtime.trees.place import TreeRank
 from decentral.runtime.trees.step_times import StepTimes, TimedStep
@@ -130,7 +129,7 @@ class GainMeter:
         self.bits = next((bits for bits in CANDIDATES if bits == saved), self.bits)
 
     def _hold_review(self) -> None:
-        synchronize(self._lanes.device)
+        self._open_probe().wait_for_lanes()  # models that share a state have several steps under way
         self.times.end_step()
         review = self._review = self._measure()
         self._next_review = inf
@@ -187,7 +186,9 @@ class GainMeter:
         return median(steps_s) if steps_s else review.steps_s[self.bits]
 
     def _estimate_speedup(self, review: Review) -> float:
-        return compute_speed(self.bits, self._measure_step_s(review)) * review.ddp_step_s
+        # The hook can only save the time of DDP's bytes, up to two models. A still shorter step has another cause.
+        step_s = max(self._measure_step_s(review), review.ddp_step_s / (1 + 2 * review.ratio))
+        return compute_speed(self.bits, step_s) * review.ddp_step_s
 
     def _report(self, review: Review) -> None:
         self.has_reported = True

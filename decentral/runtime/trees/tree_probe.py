@@ -36,6 +36,10 @@ class TreeProbe:
         self._lanes = lanes
         self._max_in_node = max_in_node
 
+    def wait_for_lanes(self) -> None:
+        """Return once all buckets that this rank has submitted are averaged."""
+        self._run([[]] * LANES)
+
     def agree(self, numbers: Sequence[float]) -> list[float]:
         """Return the maximum of each number over all ranks."""
         parent, children = self._place.find_relatives()
