@@ -107,6 +107,7 @@ def run_cases(cases: dict[str, Case]) -> None:
         except BaseException:  # noqa: BLE001  the failure of `pytest.raises` is no Exception
             sys.stderr.write(f"{name} failed: {traceback.format_exc()}")
         gc.collect()  # first: torch can deadlock if a DDP has the last reference to its group, even without a hook
+        gc.freeze()  # or later collections, and each state's search for its DDP, would visit all that was imported
         if dist.is_initialized():
             dist.destroy_process_group()
 
