@@ -285,7 +285,8 @@ def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future
 
     Register it with `model.register_comm_hook(decentral.TreeState(graph), decentral.tree_hook)`; the rest of the DDP
     script stays as it is. This is an all-reduce, not gossip: all ranks get a bitwise identical result, which is the
-    mean of all ranks' gradients plus a zero-mean quantization error.
+    mean of all ranks' gradients plus a zero-mean quantization error. Below 1 bit, it is a low-rank part of that mean,
+    whose rest follows in later steps.
 
     Args:
         state: the `TreeState` with the graph and the number of bits.
