@@ -29,6 +29,7 @@ _LINE_END = 200  # characters from either end of a long line: CleverCSV's time g
 _COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A|[A-Z/0]+[!?]))""")  # not Excel's #N/A, #DIV/0! or #NAME?
 _QUOTED = re.compile(r'(?<![^\s;|,])"(?:[^"]|"")*"(?![^\s;|,])')
 _HAS_FIELDS = re.compile(r"[\t;|]| [^ ]+ ")
+_BARE_COMMA = re.compile(r"(?<!\d),(?! )|,(?![\d ])")  # neither as in `Doe, John` nor as in `28,68 €`
 _TRAILING_COMMENT = re.compile(rb"#(?![Nn]/[Aa]).*")
 
 
@@ -125,7 +126,14 @@ def _list_fitting_signs(lines: Sequence[str]) -> list[str]:
     even = [*filter(is_even, signs)]
     if signs == ["|"] and not even and " " in lines[0] and is_even(None):  # lists within cells, such as `Drama|Comedy`
         return []
-    return even or signs
+    return _narrow_even_signs(even, lines) if len(even) > 1 else even or signs
+
+
+def _narrow_even_signs(signs: list[str], lines: Sequence[str]) -> list[str]:
+    """Of signs that all rows have equally often, drop those that the header lacks, and commas of names or numbers."""
+    signs = [sign for sign in signs if lines[0].count(sign) == lines[-1].count(sign)] or signs
+    others = [sign for sign in signs if sign != ","]
+    return others if others and not any(map(_BARE_COMMA.search, lines)) else signs
 
 
 def _sample_lines(content: bytes) -> list[str]:

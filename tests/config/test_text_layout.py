@@ -24,6 +24,7 @@ def split(text, **options):
         ("New York,Oslo\n", ["New York", "Oslo"]),
         ("name,score\nPlayer 1,55\nPlayer 2,31\n", ["Player 2", "31"]),
         ("0 1\n1 2\n2\t3\n", ["2", "3"]),
+        ("id, size, tags\n1, 20, a;b\n2, 31, c;d\n", ["2", "31", "c;d"]),
         ("Measured by Ann, Bob; and Eve\n0,1\n1,2\n", ["1", "2"]),
         ("from|to\nSource: our own runs\nSan Jose del Monte|T1\n", ["San Jose del Monte", "T1"]),
         ("a | b\n1 | 2\n", ["1", "2"]),
@@ -49,6 +50,10 @@ def test_short_and_ragged_tables_are_split(text, last_row):
         ("15 c\n15 a|c|d\n9 c\n38 a|b\n", SEPARATORS, None),  # lists of tags
         ("a|c|d,a/b.png,C:\\a\\\na|b,http://x.org/a?b=1,a/b.png\n", SEPARATORS, ","),
         ("Doe, Mr. John\t1\nRoe, Mrs. Ann (Bo Li)\t1\n", SEPARATORS, "\t"),  # names, copied from a spreadsheet
+        ("name\tprice\n" + "Doe, John\t28,68 €\nRoe, Ann\t40,69 €\nLi, Bo\t8,14 €\n" * 4, SEPARATORS, "\t"),
+        ("price, net;name\n90,11 €;Doe, John\n44,23 €;Roe, Ann\n51,50 €;Li, Bo\n", SEPARATORS, ";"),
+        ("1 Main St, Bern;Doe, John\n22 High Rd, Oslo;Roe, Ann\n5 Elm St, Rome;Li, Bo\n", SEPARATORS, ";"),
+        ("home\taway\n" + "ann;bo\tcy;di\ncy;di\ted;flo\ned;flo\tann;bo\n" * 4, SEPARATORS, "\t"),  # pairs in cells
     ],
 )
 def test_separators_that_clevercsv_alone_misses(text, offered, separator):
