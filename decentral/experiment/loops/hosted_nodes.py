@@ -112,7 +112,7 @@ class HostedNodes(ABC):
     objectives: Mapping[int, Objective]
     tracer: StepTracer | None = None
     nodes: Mapping[int, Node] = field(default_factory=dict, init=False, repr=False)  # once they are built
-    mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
+    mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `primitives/`
 
     @cached_property
     def ranks(self) -> NodeRanks:

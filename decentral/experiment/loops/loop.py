@@ -224,7 +224,7 @@ def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _Trai
 
 
 def is_worth_compiling(driver: Driver, x: Tensor, schedule: TrainingSchedule) -> bool:
-    """Whether to load the compiled sums of `interface/fused.py` before training a model like `x`.
+    """Whether to load the compiled sums of `primitives/` before training a model like `x`.
 
     Real processes always load them, since their steps are timed. A simulation loads them only if it is long enough to
     win back the time of loading.
