@@ -12,6 +12,7 @@ import scipy.io
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.api.graph import Graph
 from decentral.integrations.loop.arguments.settings import resolve_routes, resolve_topology
+from decentral.topology.files.file_graph import Reading
 from decentral.topology.files.graph_files import read_file
 from tests.support.combinations import for_each_row
 
@@ -107,3 +108,23 @@ def test_a_path_object_names_a_file(tmp_path: Path) -> None:
         assert topology.edges == ((0, 1), (0, 2))
     with pytest.raises(ConfigError, match="holds 3 nodes for nodes=4"):
         resolve_routes(path, 4)
+
+
+@for_each_row("digits", ["%.18e", "%f", "%.2f"])
+@for_each_row("edges", [[(0, 2), (1, 2)], [(0, 2), (1, 2), (1, 3)], [(0, 2), (1, 2), (1, 11), (10, 11)]])
+def test_nodes_that_numpy_writes_as_floats_keep_their_order(tmp_path: Path, digits: str, edges: Any) -> None:
+    np.savetxt(tmp_path / "a.txt", edges, digits)
+    expected = nx.convert_node_labels_to_integers(nx.Graph(edges), ordering="sorted")
+    assert nx.utils.edges_equal(read_file(tmp_path / "a.txt").graph.edges, expected.edges)
+
+
+def test_a_stored_run_keeps_its_order_of_such_nodes(tmp_path: Path) -> None:
+    np.savetxt(tmp_path / "a.txt", [(0, 2), (2, 1), (1, 4), (4, 3)])
+    graph = read_file(tmp_path / "a.txt", Reading(predates_checks=True)).graph
+    assert nx.utils.edges_equal(graph.edges, nx.path_graph(5).edges)
+
+
+def test_a_misspelled_row_of_a_matrix_is_named(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text(",Oslo,Bern,Rome\nOslo,0,1,1\nBerne,1,0,1\nRome,1,1,0\n")
+    with pytest.raises(ConfigError, match="line 3 begins with 'Berne', which is the name of no column"):
+        read_file(tmp_path / "a.csv")

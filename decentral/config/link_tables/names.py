@@ -7,6 +7,8 @@ from functools import lru_cache
 from decentral.config.link_tables.cells import is_amount, is_value
 from decentral.config.text_spellings import simplify_text
 
+_WHOLE = re.compile(r"\d+[.](?:0{1,2}|0{4,})|\d[.]\d+e\+0\d")  # 1.000 may be a thousand
+
 
 @lru_cache(maxsize=1 << 14)  # each name is compared with all columns
 def simplify_name(name: str) -> str:
@@ -33,9 +35,7 @@ def are_names(texts: Sequence[str]) -> bool:
 
 def to_node_name(text: str) -> str:
     """Return a name as it is, but a whole number in digits alone: NumPy writes node 1 as 1.0 or 1.000e+00."""
-    return (
-        str(int(float(text))) if re.fullmatch(r"\d+[.]0{1,2}|\d[.]\d+e\+0\d", text) and float(text) % 1 == 0 else text
-    )
+    return str(int(float(text))) if _WHOLE.fullmatch(text) and float(text) % 1 == 0 else text
 
 
 def is_numbering(texts: Sequence[str]) -> bool:

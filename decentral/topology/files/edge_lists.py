@@ -3,7 +3,7 @@
 import csv
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -12,6 +12,7 @@ import networkx as nx
 
 from decentral.config.link_tables.cells import Entry, find_decimal_sign, is_amount, is_value
 from decentral.config.link_tables.headings import find_roles, names_quantity
+from decentral.config.link_tables.names import to_node_name
 from decentral.config.link_tables.sheets import is_sentence, list_commented_rows, split_sheet, take_row_of_units
 from decentral.config.text_encoding import decode
 from decentral.config.text_layout import FIND, SEPARATORS, Cells, Row, remove_margins, split_table
@@ -291,10 +292,11 @@ def _parse_rows(cells: Cells, reading: Reading, has_arrows: bool) -> FileGraph:
     source, target = columns.index("source"), columns.index("target")
     ends = {row.fields[column] for row in rows for column in (source, target) if column < len(row.fields)}
     reading.check_size(len(ends), len(rows))
+    names = {} if reading.predates_checks else {end: to_node_name(end) for end in ends}
     others = [column for column in range(len(columns)) if column not in (source, target)]
     values = (Entry(row.fields[column], row.where) for column in others for row in rows if column < len(row.fields))
     decimal = find_decimal_sign(values, cells.separator, reading.decimal)
-    edges = [_parse_edge(row, columns, decimal) for row in rows]
+    edges = [_parse_edge(row, columns, decimal, names) for row in rows]
     types = {data.pop("type").lower() for _, _, data, _ in edges if "type" in columns and "type" in data}
     declares_direction = bool(types) and types <= {"directed", "undirected"}
     directed = reading.directed
@@ -324,7 +326,8 @@ def _resolve_arrows(edges: Sequence[ListedEdge]) -> FileGraph:
     return replace(build_graph(edges, None), direction_note=note, direction_doubt="", is_ambiguous=True)
 
 
-def _parse_edge(row: Row, columns: Sequence[str], decimal: str) -> ListedEdge:
+def _parse_edge(row: Row, columns: Sequence[str], decimal: str, names: Mapping[str, str]) -> ListedEdge:
+    """Parse a row, whose ends stand for the nodes that `names` gives for them, or else for themselves."""
     where, fields = row.where, row.fields
     data: dict[str, Any] = {}
     if len(fields) == 3 and columns[2:] in ([], ["weight"]) and fields[2].startswith("{"):
@@ -344,7 +347,8 @@ def _parse_edge(row: Row, columns: Sequence[str], decimal: str) -> ListedEdge:
         data["weight"] = parse_number(weight, decimal)
     if columns is not _PLAIN:
         data |= {name: _spell_plainly(cell, decimal) for name, cell in named.items() if cell and _is_attribute(name)}
-    return parse_end(named["source"], where), parse_end(named["target"], where), data, where
+    source, target = (parse_end(names.get(named[end], named[end]), where) for end in ("source", "target"))
+    return source, target, data, where
 
 
 def _spell_plainly(cell: str, decimal: str) -> str:

@@ -20,7 +20,7 @@ def parse_matrix(rows: Sequence[Row], separator: str | None, reading: Reading) -
     """Parse a square table; return None if the rows are something else, such as a list of edges.
 
     Raises:
-        ValueError: the table has the same names above and beside it, but an entry is no number.
+        ValueError: the table has the same names above and beside it, but an entry is no number; or a name differs.
     """
     if len(rows) < 2 or len(rows) > len(rows[0].fields) + 1:
         return None
@@ -31,11 +31,23 @@ def parse_matrix(rows: Sequence[Row], separator: str | None, reading: Reading) -
         names, entries = [row.fields[0] for row in named], _parse_named_rows(named, separator, reading)
     elif len(names) == len(set(names)) == len(rows) - 1:
         entries = _parse_square(rows[1:], separator, reading)
+    elif not names[0] and len(names) == len(rows):
+        _check_row_names(rows[1:], names[1:])
     if entries is None:
         return None
     found = build_matrix_graph(entries, reading)
     graph = nx.relabel_nodes(found.graph, dict(enumerate(map(parse_label, names))))
     return replace(found, graph=graph, lists_nodes=True)
+
+
+def _check_row_names(rows: Sequence[Row], columns: Sequence[str]) -> None:
+    """Raise ValueError if the name of a matrix's row is that of no column."""
+    for row in rows:
+        if not find_column(row.fields[0], columns):
+            raise ValueError(
+                f"{row.where} begins with {row.fields[0][:40]!r}, which is the name of no column; give the rows of a "
+                "matrix the names of its columns"
+            )
 
 
 def _order_named_rows(sheet: Sheet) -> list[Row] | None:
