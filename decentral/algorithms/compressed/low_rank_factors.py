@@ -2,12 +2,14 @@
 
 from collections.abc import Sequence
 from typing import NamedTuple
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from decentral.compression import orthonormal
 from decentral.interface.peer import Block, Layout
+from decentral.primitives.random_words import draw_uniform
 from decentral.seeding import build_generator
 
 
@@ -94,8 +96,10 @@ def orthonormalize(
     total = sum(rank * length for rank, length in sizes)
     if x.is_meta:
         return x.new_empty(total)
-    drawn = torch.from_numpy(build_generator(seed, -1, purpose).standard_normal(total)).to(x)
-    result = drawn.clone() if factors is None else factors.to(x, copy=True)
-    for rows, spare in zip(_split(result, sizes), _split(drawn, sizes), strict=True):
+    if factors is None:
+        factors = torch.from_numpy(build_generator(seed, -1, purpose).standard_normal(total))
+    result = factors.to(x, copy=True)
+    spares = draw_uniform(result, crc32(purpose.encode())).sub_(0.5)
+    for rows, spare in zip(_split(result, sizes), _split(spares, sizes), strict=True):
         rows.copy_(orthonormal.orthonormalize(orthonormal.orthonormalize(rows.T, spare.T)).T)
     return result
