@@ -18,6 +18,9 @@ NOUN_CLASSES = 26
 FIRST_NOUN_CLASS = 3
 """WordNet numbers the classes of adjectives and adverbs before those of nouns."""
 BAG_WORDS = 4000
+PIECES = 1024
+"""The vocabulary of the wide models."""
+WIDE_CONTEXT = 64
 
 
 class Samples(NamedTuple):
@@ -37,13 +40,17 @@ def _hold_out(inputs: Tensor, targets: Tensor, count: int) -> Samples:
     return Samples(inputs[count:], targets[count:], inputs[:count], targets[:count])
 
 
+def _read_dictionary(nbytes: int) -> str:
+    with gzip.open(DICTIONARY) as file:
+        return " ".join(file.read(nbytes).decode(errors="replace").split())
+
+
 @cache
 def tokenize_dictionary() -> Tensor:
     """Return shuffled windows `(samples, CONTEXT + 1)` of distilgpt2's tokens from the dictionary."""
     from transformers import AutoTokenizer
 
-    with gzip.open(DICTIONARY) as file:
-        text = " ".join(file.read(500_000).decode(errors="replace").split())
+    text = _read_dictionary(500_000)
     tokens = torch.tensor(AutoTokenizer.from_pretrained(DISTILGPT2)(text, verbose=False).input_ids)
     windows = tokens.unfold(0, CONTEXT + 1, CONTEXT + 1)
     return windows[_shuffle(len(windows))]
@@ -55,6 +62,20 @@ def load_tokens(renumbered: bool = False) -> Samples:
     if renumbered:
         _, windows = windows.unique(return_inverse=True)
     return _hold_out(windows[:, :-1], windows[:, 1:], 48)
+
+
+def load_pieces() -> Samples:
+    """Return windows of the dictionary in a small vocabulary of byte pairs, each piece with the next as its target."""
+    from tokenizers import ByteLevelBPETokenizer
+
+    text = _read_dictionary(16_000_000)
+    chapters = [text[start : start + 100_000] for start in range(0, len(text), 100_000)]
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(chapters[::8], vocab_size=PIECES, show_progress=False)
+    pieces = torch.cat([torch.tensor(tokenizer.encode(chapter).ids) for chapter in chapters])
+    windows = pieces.unfold(0, WIDE_CONTEXT + 1, WIDE_CONTEXT + 1)
+    windows = windows[_shuffle(len(windows))]
+    return _hold_out(windows[:, :-1], windows[:, 1:], 512)
 
 
 def _read_definitions(count: int) -> tuple[list[str], Tensor]:

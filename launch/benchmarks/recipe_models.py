@@ -4,6 +4,7 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import scaled_dot_product_attention
 
 from decentral.data.text import DICTIONARY_SYMBOLS
 from decentral.optim import Muon
@@ -13,11 +14,14 @@ from launch.benchmarks.recipe_data import (
     DISTILGPT2,
     MINILM,
     NOUN_CLASSES,
+    PIECES,
+    WIDE_CONTEXT,
     tokenize_definitions,
     tokenize_dictionary,
 )
 
 GPT_WIDTH = 64
+HEAD_WIDTH = 64
 
 
 class PartedBatchNorm(nn.BatchNorm2d):
@@ -67,6 +71,38 @@ class CharacterGPT(nn.Module):
         for layer in self.layers:
             states = layer(states, self.causal_mask, is_causal=True)
         return self.head(states)
+
+
+class WideLayer(nn.Module):
+    """A causal transformer layer without biases in its products."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        linear = partial(nn.Linear, bias=False)
+        self.heads = nn.Sequential(nn.LayerNorm(width), linear(width, 3 * width), nn.Unflatten(2, (-1, HEAD_WIDTH)))
+        self.merge = linear(width, width)
+        self.mlp = nn.Sequential(nn.LayerNorm(width), linear(width, 4 * width), nn.ReLU(), linear(4 * width, width))
+
+    def forward(self, states: Tensor) -> Tensor:
+        attended = scaled_dot_product_attention(*self.heads(states).transpose(1, 2).chunk(3, 1), is_causal=True)
+        states = states + self.merge(attended.transpose(1, 2).flatten(2))
+        return states + self.mlp(states)
+
+
+class WideGPT(nn.Module):
+    """Layers that predict the next piece of the dictionary."""
+
+    def __init__(self, width: int, layers: int = 2) -> None:
+        super().__init__()
+        self.pieces = nn.Embedding(PIECES, width)
+        self.positions = nn.Parameter(torch.empty(WIDE_CONTEXT, width))
+        self.layers = nn.Sequential(*(WideLayer(width) for _ in range(layers)), nn.LayerNorm(width))
+        self.head = nn.Linear(width, PIECES, bias=False)
+        for matrix in (parameter for parameter in self.parameters() if parameter.dim() == 2):
+            nn.init.normal_(matrix, std=0.02)
+
+    def forward(self, pieces: Tensor) -> Tensor:
+        return self.head(self.layers(self.pieces(pieces) + self.positions))
 
 
 class HiddenMuon(Muon):

@@ -209,15 +209,16 @@ def train_ddp(recipe: Recipe, settings: Settings) -> Settings:
     return {"loss": _train(_share_optimizer(_prepare_linear_method(recipe, settings | {"algorithm": "allreduce"})))}
 
 
-def train_powersgd(recipe: Recipe, settings: Settings) -> Settings:
-    """Return the `loss` of PowerSGD with the bytes of 4 bits, and its `rank`."""
-    prepared = _prepare_linear_method(recipe, settings | {"algorithm": {"name": "powersgd", "compression": "bf16"}})
-    rank = choose_rank(prepared.task.layout)
+def train_powersgd(recipe: Recipe, settings: Settings, rank: int | None = None, every: int = 1) -> Settings:
+    """Return the `loss` of PowerSGD and its `rank`, which by default gives the bytes of 4 bits."""
+    method = {"name": "powersgd", "compression": "bf16", "every": every}
+    prepared = _prepare_linear_method(recipe, settings | {"algorithm": method})
+    rank = rank or choose_rank(prepared.task.layout)
     prepared = replace(prepared, algorithm=replace(prepared.algorithm, rank=rank))
     return {"loss": _train(_share_optimizer(prepared)), "rank": rank}
 
 
-def train_trees(recipe: Recipe, settings: Settings, bits: int) -> Settings:
+def train_trees(recipe: Recipe, settings: Settings, bits: float) -> Settings:
     """Return the `loss` of `tree-allreduce` on the recipe's graph."""
     method = {"algorithm": {"name": "tree-allreduce", "bits": bits}}
     return {"loss": _train(_share_optimizer(_prepare(recipe, settings | method)))}

@@ -49,6 +49,8 @@ CLIPPING = {"max_grad_norm": 1.0}
 CHARACTERS = CLIPPING | {"data": {"name": "gcide", "context": 32}}
 SMALL_GPT = CHARACTERS | {"model": {"name": "gpt", "width": 32, "heads": 2, "layers": 1}}
 GPT = CHARACTERS | {"model": f"{MODELS}:CharacterGPT"}
+PIECES = CLIPPING | {"data": f"{DATA}:load_pieces"}
+WIDE, WIDER = (PIECES | {"model": {"name": f"{MODELS}:WideGPT", "width": width}} for width in (256, 512))
 
 IMAGES = {"data": {"name": "fashion-mnist", "size": 14}}
 SMALL_CNN = IMAGES | {"model": f"{MODELS}:build_batch_norm_cnn"}
@@ -100,3 +102,9 @@ RECIPES |= {f"{name}-ring": replace(RECIPES[name], nodes=32, topology="ring") fo
 RECIPES["full-bf16"] = Recipe(
     TOKENS | {"model": DISTILGPT2}, FINE_TUNING | {"lr": 0.0005}, 4, 20, nodes=4, seeds=1, warms_up=False, is_bf16=True
 )
+WIDE_RECIPES = {
+    "wide": Recipe(WIDE, ADAMW | {"lr": 0.002}, 32, 400),
+    "wider": Recipe(WIDER, ADAMW | {"lr": 0.0014}, 32, 400, nodes=4, seeds=1),
+}
+"""For methods below one bit. They run only if they are named."""
+ALL_RECIPES = RECIPES | WIDE_RECIPES

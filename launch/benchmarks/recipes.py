@@ -21,20 +21,27 @@ import torch
 
 from launch.benchmarks.cluster import keep, read_kept
 from launch.benchmarks.recipe_runs import train_ddp, train_powersgd, train_streaming, train_trees
-from launch.benchmarks.recipe_tasks import RECIPES, Recipe, Settings
+from launch.benchmarks.recipe_tasks import ALL_RECIPES, RECIPES, Recipe, Settings
 
 METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
     "ddp": train_ddp,
     "4-bit": partial(train_trees, bits=4),
     "2-bit": partial(train_trees, bits=2),
     "1-bit": partial(train_trees, bits=1),
+    "0.9-bit": partial(train_trees, bits=0.9),
+    "0.5-bit": partial(train_trees, bits=0.5),
+    "0.25-bit": partial(train_trees, bits=0.25),
     "streaming": partial(train_streaming, transfer_steps=0.9),
     "streaming-2-bit": partial(train_streaming, transfer_steps=0.9, schedule={"pass_steps": 1, "bits": 2}),
     "streaming-slow": partial(train_streaming, transfer_steps=3.5),
     "streaming-default": partial(train_streaming, transfer_steps=0.9, outer_momentum=None),
     "powersgd": train_powersgd,
+    "powersgd-3": partial(train_powersgd, rank=3),
+    "powersgd-6": partial(train_powersgd, rank=6),
+    "powersgd-12-every-2": partial(train_powersgd, rank=12, every=2),
 }
 COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "streaming-2-bit", "powersgd")
+FACTOR_COLUMNS = ("0.9-bit", "0.5-bit", "0.25-bit")
 LENGTH_STEP = 1.4
 """The factor between the lengths of DDP's runs."""
 MOST_LENGTHS = 3
@@ -129,7 +136,7 @@ def format_row(cells: list[str]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("tasks", nargs="*", default=[*RECIPES], help=", ".join(RECIPES))
+    parser.add_argument("tasks", nargs="*", default=[*RECIPES], help=", ".join(ALL_RECIPES))
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=COLUMNS, help="one column per method")
     parser.add_argument("--seeds", type=int, help="number of seeds (default: the task's for 4-bit, otherwise 1)")
     parser.add_argument(
@@ -138,15 +145,15 @@ def main() -> None:
     parser.add_argument("--lr-factor", type=float, default=1.0, help="multiplies the learning rate of all methods")
     parser.add_argument("--only-kept", action="store_true", help="print the stored results without training")
     given = parser.parse_args()
-    if unknown := [name for name in given.tasks if name not in RECIPES]:
-        parser.error(f"unknown task {unknown[0]}; choose from {', '.join(RECIPES)}")
+    if unknown := [name for name in given.tasks if name not in ALL_RECIPES]:
+        parser.error(f"unknown task {unknown[0]}; choose from {', '.join(ALL_RECIPES)}")
     given.kept.parent.mkdir(parents=True, exist_ok=True)
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     print(format_row(["task", "DDP's loss", f"loss of {given.methods[0]}", *given.methods]))
     for name in given.tasks:
-        study = Study(RECIPES[name].scale_lr(given.lr_factor), given.kept, trains=not given.only_kept)
+        study = Study(ALL_RECIPES[name].scale_lr(given.lr_factor), given.kept, trains=not given.only_kept)
         print(format_row([f"`{name}`", *study.list_cells(given.methods, given.seeds)]), flush=True)
 
 

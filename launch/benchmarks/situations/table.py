@@ -26,7 +26,7 @@ OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
 BY_HAND = ("two levels", "slow nodes left out")
 """Rivals that are our own method, with groups that were chosen by hand."""
 IN_README = {
-    "slow_links": "ratio far above 10",
+    "slow_links": "ratio far above 60",
     "two_sites": "two data centers, many slow links between them",
     "come_and_go": "machines that fail and return",
 }

@@ -12,8 +12,8 @@ from decentral.experiment.run import simulate
 from decentral.experiment.tasks.scoring import score
 from decentral.interface.peer import Block
 from launch.benchmarks.recipe_runs import choose_rank, train_ddp
-from launch.benchmarks.recipe_tasks import RECIPES, Recipe
-from launch.benchmarks.recipes import METHODS, Study, describe_share, format_row
+from launch.benchmarks.recipe_tasks import ALL_RECIPES, RECIPES, Recipe
+from launch.benchmarks.recipes import FACTOR_COLUMNS, METHODS, Study, describe_share, format_row
 
 RESULTS = Path(__file__).parents[3] / "docs" / "results"
 DIGITS = {"data": "digits", "model": "mlp", "partition": {"name": "shards", "per_node": 1}}
@@ -27,6 +27,17 @@ def test_the_page_has_the_table_of_the_kept_runs() -> None:
     for name, recipe in RECIPES.items():
         cells = Study(recipe, RESULTS / "recipes.jsonl", trains=False).list_cells()
         assert format_row([f"`{name}`", *cells]) in page.replace("**", "")
+
+
+def test_the_page_has_the_kept_runs_below_one_bit() -> None:
+    section = (RESULTS / "recipes.md").read_text().partition("## Below one bit")[2].partition("\n## ")[0]
+    rows = {
+        format_row([f"`{name}`", *cells])
+        for name, recipe in ALL_RECIPES.items()
+        if {*(cells := Study(recipe, RESULTS / "recipes.jsonl", trains=False).list_cells(FACTOR_COLUMNS)[2:])}
+        != {"not run"}
+    }
+    assert rows == {line for line in section.splitlines() if line.startswith("| `")} != set()
 
 
 @pytest.mark.parametrize(
