@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from decentral import load
 from decentral.experiment.comparison import compare
 from decentral.experiment.report import throughput_section
 from decentral.experiment.report.headline import build_verdict
@@ -114,6 +115,8 @@ def test_notes_on_a_method_are_in_the_report_and_not_in_the_log(speedup: Command
 @pytest.mark.long
 @pytest.mark.usefixtures("blank_curves")
 def test_the_report_of_a_sweep_has_the_notes_on_its_methods(decentral: Command, tmp_path: Path) -> None:
+    """After an experiment without an optimizer, this process and the cells' differ on whether `sgd` is a default."""
+    load({"nodes": 2, "rounds": 1, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"})
     (tmp_path / "swept.yaml").write_text(BUDGET + "sweep: {batch_size: [8, 16]}\n")
     options = ("--simulated", *WITHOUT_PAPER, "-s", "baselines=[]", "-s", "budget_s=0.05", "--out", "swept")
     assert decentral("sweep", "swept.yaml", *options).code == 0

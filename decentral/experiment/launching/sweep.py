@@ -123,7 +123,9 @@ def run_sweep(request: SweepRequest, cores: int | None = None, gpus: Sequence[in
             folder.forget_outcome(planned[index])
         for place, code in results:
             ended += 1
-            cell = planned[missing[place]]
+            # The cells' digests count. Here a section may equal its default, once another experiment has been loaded.
+            folder = SweepFolder.read(folder.path)
+            cell = folder.plan.cells[missing[place]]
             for notice in _read_notices(folder.locate_log(cell)) - told:
                 print_stderr(notice)
                 told.add(notice)
