@@ -18,7 +18,7 @@ SRUN = """#!/usr/bin/env python3
 # Stands in for srun: starts the tasks of one step on this host with the variables that srun would set.
 import itertools, os, subprocess, sys
 command = list(itertools.dropwhile(lambda word: word.startswith("--"), sys.argv[1:]))
-tasks = int(os.environ["TASKS"])
+tasks = int(os.environ["SRUN_TASKS"])
 step = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": str(tasks), "SLURM_STEP_NODELIST": "localhost"}
 step |= {"SLURM_STEP_TASKS_PER_NODE": str(tasks), "SLURM_NODEID": "0"}
 ranks = [
@@ -154,8 +154,8 @@ def test_real_ranks_start_from_what_is_written(decentral: Command, small: Path) 
     models = {}
     for launcher, environment in {
         "torchrun": {},
-        "slurm-srun": batch | {"TASKS": "2"},
-        "slurm-torchrun": batch | {"TASKS": "1"},
+        "slurm-srun": batch | {"SRUN_TASKS": "2"},
+        "slurm-torchrun": batch | {"SRUN_TASKS": "1"},
     }.items():
         options = ("--nodes", "2", "--ranks-per-host", "2", "-s", "model.hidden=[8]", "--out", f"runs/{launcher} 1")
         assert decentral("launch", "small.yaml", "--with", launcher, *options).code == 0

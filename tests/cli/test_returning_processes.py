@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 import sys
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -64,7 +65,7 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
 def test_a_job_without_survive_listens_on_loopback_alone(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport=gloo")
     jobs.find(0)
-    assert list_listening(list_family(train.pid)) == {"127.0.0.1"}
+    assert {ip_address(address).is_loopback for address in list_listening(list_family(train.pid))} == {True}
     jobs.finish(train)
 
 
