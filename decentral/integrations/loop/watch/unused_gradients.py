@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.gradient_hooks import call_after_gradient
 from decentral.integrations.loop.watch.step_guard import STEP_CHECKS
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
@@ -26,7 +27,7 @@ class UnusedGradients:
         self._handles = [
             parameter.register_hook(self._see_pass),  # type: ignore[no-untyped-call]
             # Unlike the hook above, this one does not run for `torch.autograd.grad`.
-            parameter.register_post_accumulate_grad_hook(self._see_gradient),  # type: ignore[no-untyped-call]
+            call_after_gradient(parameter, self._see_gradient),
         ]
         STEP_CHECKS.add(self._see_step)
 

@@ -148,7 +148,6 @@ def test_who_waits_for_a_node_that_has_ended_is_told() -> None:
     assert re.fullmatch(f"node 1 is waiting in decentral.evaluate_averaged {reason}", str(averaged))
 
 
-@pytest.mark.long
 def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Symptom: a search over models ran out of files, depending on when the thread had looked."""
     monkeypatch.setattr(meeting, "LOOK_S", 0.001)
