@@ -122,7 +122,7 @@ TEXT = {
     "changes",
     [
         TEXT,
-        {"data": "distilled:stored", "partition": "iid"},
+        {"data": "distilled:stored", "partition": "iid", "test_may_have": ["training-samples"]},
         {"precision": "bf16"},
         {"shift": {"name": "images", "rotation": 20, "test": True}},
     ],

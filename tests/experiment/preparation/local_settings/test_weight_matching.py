@@ -171,7 +171,8 @@ def test_what_cannot_be_matched_is_refused(tmp_path: Path) -> None:
 @ignore(TARGETS)
 def test_data_that_is_not_in_memory(tmp_path: Path, data: str) -> None:
     (tmp_path / "matched_data.py").write_text(DATA)
-    run = Place(tmp_path, data=f"matched_data:{data}", partition=None).simulate(data, weight_matching="mixing")
+    place = Place(tmp_path, data=f"matched_data:{data}", partition=None, test_may_have=["training-samples"])
+    run = place.simulate(data, weight_matching="mixing")
     assert metrics(run)[-1]["moved_units"] == 0
 
 

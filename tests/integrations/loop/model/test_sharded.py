@@ -32,7 +32,7 @@ NAMES = [name for name in METHODS if name != "ddp"]  # which has no class
 RATE = {"lr": 0.1, "momentum": 0.9}
 ORDERS = ("adapt-then-combine", "combine-then-adapt", "adapt-while-communicate")
 MORE: dict[str, object] = {
-    "qg-dadam": "qg-dadam",
+    "qg-dadam": {"name": "qg-dadam", "variant": "paper"},
     # The extra steps alone make the models equal, as D-SGD does with this W.
     "control": {"name": "consensus-control", "of": {"name": "dsgd", "every": 1000}, "target": 1e-7},
 }
@@ -159,7 +159,7 @@ def stream_shards() -> None:
     mean = nn.utils.parameters_to_vector(model.parameters()).detach() + 0.5
     load([model], [parameter + decentral.rank() for parameter in model.parameters()])
     optimizer = torch.optim.SGD(divide(model, "shards").parameters(), lr=0.1)
-    algorithm = {"name": "streaming", "keep_optimizer": True}
+    algorithm = {"name": "streaming", "max_slowdown": 1}  # or measured speeds would weight the nodes
     model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, synchronize=False)
     for step in range(40):
         (0 * compute_loss(model, dist.get_rank(), step)).backward()
