@@ -16,6 +16,10 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 SMALL = {"rounds": 8, "batch_size": 8, "data": "digits", "model": {"name": "mlp", "hidden": [32]}, "target": 0.99}
 QUICK = ("allreduce", "tree-allreduce", "scaffold")
+OPTIONS = {
+    "hierarchical": {"group": 2},
+    "streaming": {"outer_momentum": "auto"},  # without it, some numberings wait for one more exchange in 8 steps
+}
 DEPEND_ON_NUMBERS = {
     "consensus-control": "gossips until the models agree, and a node's samples go with its number",
     "epidemic": "draws its recipients at random",
@@ -28,7 +32,7 @@ def run_on(network: nx.Graph, name: str, seed: int, out: Path) -> Evaluation:
     """Return the last evaluation of a method on a network whose nodes are shuffled by a seed, unless that is 0."""
     graphs = [network, nx.minimum_spanning_tree(network)]
     network, tree = (shuffle_nodes(graph, seed) for graph in graphs) if seed else graphs
-    settings = choose_settings(name, **({"group": 2} if name == "hierarchical" else {}))
+    settings = choose_settings(name, **OPTIONS.get(name, {}))
     if name not in (*HUB_METHODS, "epidemic"):  # these need graphs of their own, which are then routed
         settings["topology"] = {"relay-sgd": tree, "hierarchical": "ring"}.get(name, network)
     clock = {"gradient_s": 0.002, "network": network}

@@ -45,7 +45,8 @@ def list_ranks(folder: Path) -> dict[int, int]:
     for process in Path("/proc").glob("[0-9]*"):
         try:
             variables = dict(each.split("=", 1) for each in (process / "environ").read_text().split("\0")[:-1])
-            if (process / "cwd").resolve() == folder.resolve() and "DECENTRAL_STARTED_BY" in variables:
+            is_gate = b"store_gate" in (process / "cmdline").read_bytes()  # which has the variables of rank 0
+            if (process / "cwd").resolve() == folder.resolve() and "DECENTRAL_STARTED_BY" in variables and not is_gate:
                 found[int(variables["RANK"])] = int(process.name)
         except (OSError, KeyError, ValueError):
             continue
