@@ -21,8 +21,11 @@ def find_local_rank() -> int | None:
 def settle_local_rank(job: World) -> None:
     """Set `LOCAL_RANK` if the launcher gives none. All ranks call this once they have joined the job.
 
-    It counts the lower ranks that run on the same host and see the same GPUs.
+    It counts the lower ranks that run on the same host and see the same GPUs. A rank that fills an empty slot has
+    missed that count.
     """
+    if job.rank not in job.starting_nodes:
+        return
     place = [gethostname(), *(os.environ.get(name) for name in _VISIBLE_DEVICES)]
     if find_local_rank() is None:
         places = job.meet("local ranks", place)
