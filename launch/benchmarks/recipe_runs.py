@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.algorithms.compressed.low_rank_factors import split_layout
-from decentral.compression.trees.block_codes import TREE_CODES
+from decentral.compression.trees.bit_choice import count_message_bytes
 from decentral.compression.trees.matrix import Matrix
 from decentral.config import Experiment
 from decentral.data.dataset import Data
@@ -191,16 +191,15 @@ def _train(prepared: PreparedRun, rows: list[Evaluation] | None = None) -> float
     return score(_average_models([*modules.values()]).float(), data, pass_size=prepared.task.pass_size).loss
 
 
-def choose_rank(layout: Layout) -> int:
-    """Return the rank at which PowerSGD with 16-bit factors is nearest to the bytes of 4 bits, scales and norms."""
+def choose_rank(layout: Layout, bits: float = 4) -> int:
+    """Return the rank at which PowerSGD with 16-bit factors is nearest to the trees' bytes in so many bits."""
 
     def count_bytes(rank: int) -> int:
         matrices, whole = split_layout(layout, rank, sends_both=True)
         factors = sum(matrix.rank * (matrix.rows + matrix.columns) for matrix in matrices)
         return 2 * (factors + sum(tensor.rows * tensor.columns for tensor in whole))
 
-    tensors = [Matrix.of_shape(block.shape) for block in layout]
-    tree_bytes = sum(TREE_CODES[4].count_bytes(tensor.size) + tensor.norm_bytes for tensor in tensors)
+    tree_bytes = count_message_bytes([Matrix.of_shape(block.shape) for block in layout], bits)
     return min(range(1, 257), key=lambda rank: abs(count_bytes(rank) - tree_bytes))
 
 
@@ -209,11 +208,13 @@ def train_ddp(recipe: Recipe, settings: Settings) -> Settings:
     return {"loss": _train(_share_optimizer(_prepare_linear_method(recipe, settings | {"algorithm": "allreduce"})))}
 
 
-def train_powersgd(recipe: Recipe, settings: Settings, rank: int | None = None, every: int = 1) -> Settings:
-    """Return the `loss` of PowerSGD and its `rank`, which by default gives the bytes of 4 bits."""
+def train_powersgd(
+    recipe: Recipe, settings: Settings, rank: int | None = None, every: int = 1, bits: float = 4
+) -> Settings:
+    """Return the `loss` of PowerSGD and its `rank`, which by default gives the trees' bytes in `bits`."""
     method = {"name": "powersgd", "compression": "bf16", "every": every}
     prepared = _prepare_linear_method(recipe, settings | {"algorithm": method})
-    rank = rank or choose_rank(prepared.task.layout)
+    rank = rank or choose_rank(prepared.task.layout, bits)
     prepared = replace(prepared, algorithm=replace(prepared.algorithm, rank=rank))
     return {"loss": _train(_share_optimizer(prepared)), "rank": rank}
 

@@ -36,12 +36,12 @@ METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
     "streaming-slow": partial(train_streaming, transfer_steps=3.5),
     "streaming-default": partial(train_streaming, transfer_steps=0.9, outer_momentum=None),
     "powersgd": train_powersgd,
+    "powersgd-0.5-bit": partial(train_powersgd, bits=0.5),
     "powersgd-3": partial(train_powersgd, rank=3),
-    "powersgd-6": partial(train_powersgd, rank=6),
     "powersgd-12-every-2": partial(train_powersgd, rank=12, every=2),
 }
 COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "streaming-2-bit", "powersgd")
-FACTOR_COLUMNS = ("0.9-bit", "0.5-bit", "0.25-bit")
+FACTOR_COLUMNS = ("0.5-bit", "powersgd-0.5-bit")
 LENGTH_STEP = 1.4
 """The factor between the lengths of DDP's runs."""
 MOST_LENGTHS = 3
