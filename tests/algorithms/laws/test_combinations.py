@@ -233,7 +233,7 @@ RULES: dict[str, dict[str, Any]] = {
     "noloco": {"every": 2},
     "qg-dsgdm": {},
     "dsgd": {"every": 2},
-    "qg-dadam": {"beta1": 0.5, "beta2": 0.9},
+    "qg-dadam": {"beta1": 0.5, "beta2": 0.9, "variant": "paper"},  # `sum` swings below its unpaused error
     "gasloc": {"every": 2, "outer_momentum": 0.5},
     "slowmo": {"every": 2, "average": "none"},
 }
