@@ -24,7 +24,7 @@ def settle_local_rank(job: World) -> None:
     It counts the lower ranks that run on the same host and see the same GPUs. A rank that fills an empty slot has
     missed that count.
     """
-    if job.rank not in job.starting_nodes:
+    if job.returns and job.rank not in job.starting_nodes:
         return
     place = [gethostname(), *(os.environ.get(name) for name in _VISIBLE_DEVICES)]
     if find_local_rank() is None:
