@@ -10,8 +10,7 @@ import gc
 import json
 import sys
 from argparse import ArgumentParser, Namespace
-from statistics import median
-from time import perf_counter
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,27 +24,19 @@ from decentral.compression.trees.bit_choice import CANDIDATES
 from decentral.experiment.benchmarks.cluster import LAYERS, SleepingLayers, build_sgd
 from decentral.primitives.warm_up import load_tree_loops
 from decentral.runtime.trees.meter import FIRST_REVIEW, WARM_UP_STEPS
+from launch.benchmarks.hook_steps import time_slowest_step_s
 
 
 def time_step_s(options: Namespace, state: Any, hook: Any, untimed: int) -> float:
-    """Return the median step of the slowest rank. The hook's own review is left out."""
+    """Return the step of new sleeping layers with a hook."""
     layers = SleepingLayers(round(options.parameters), options.step_s, 0.0, dist.get_rank())
     bucket_mb = layers.layer_mb * (LAYERS / options.buckets - 0.5)
     model = DistributedDataParallel(layers, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True, init_sync=False)
     model.register_comm_hook(state, hook)
     optimizer = build_sgd(model.parameters())
-    steps_s = []
-    for step in range(1, untimed + options.steps + 1):
-        began_s = perf_counter()
-        model(torch.device("cpu")).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if step > untimed and step != FIRST_REVIEW:
-            steps_s.append(perf_counter() - began_s)
-    slowest = torch.tensor(median(steps_s))
-    dist.all_reduce(slowest, dist.ReduceOp.MAX)
+    step_s = time_slowest_step_s(partial(model, torch.device("cpu")), optimizer, untimed, options.steps)
     gc.collect()
-    return float(slowest)
+    return step_s
 
 
 def main() -> None:

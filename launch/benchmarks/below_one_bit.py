@@ -9,8 +9,6 @@ import gc
 import json
 import sys
 from argparse import ArgumentParser, Namespace
-from statistics import median
-from time import perf_counter
 
 import torch
 import torch.distributed as dist
@@ -23,6 +21,7 @@ from decentral.config.options import method_section
 from decentral.experiment.benchmarks.large_model import LayerSleep
 from decentral.primitives.warm_up import load_tree_loops
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from launch.benchmarks.hook_steps import time_slowest_step_s
 from launch.benchmarks.recipe_models import WideGPT
 
 UNTIMED_STEPS = 2
@@ -52,18 +51,7 @@ class SleepingGPT(nn.Module):
 
 
 def time_step_s(model: DistributedDataParallel) -> float:
-    """Return the median step of the slowest rank."""
-    optimizer = torch.optim.SGD(model.parameters(), 1e-3)
-    steps_s = []
-    for _ in range(UNTIMED_STEPS + TIMED_STEPS):
-        began_s = perf_counter()
-        optimizer.zero_grad()
-        model().backward()
-        optimizer.step()
-        steps_s.append(perf_counter() - began_s)
-    slowest = torch.tensor(median(steps_s[UNTIMED_STEPS:]))
-    dist.all_reduce(slowest, dist.ReduceOp.MAX)
-    return float(slowest)
+    return time_slowest_step_s(model, torch.optim.SGD(model.parameters(), 1e-3), UNTIMED_STEPS, TIMED_STEPS)
 
 
 def time_hook_s(options: Namespace, state: object, hook: object) -> float:
