@@ -31,13 +31,13 @@ def test_the_page_has_the_table_of_the_kept_runs() -> None:
 
 def test_the_page_has_the_kept_runs_below_one_bit() -> None:
     section = (RESULTS / "recipes.md").read_text().partition("## Below one bit")[2].partition("\n## ")[0]
-    rows = {
-        format_row([f"`{name}`", *cells])
-        for name, recipe in ALL_RECIPES.items()
-        if {*(cells := Study(recipe, RESULTS / "recipes.jsonl", trains=False).list_cells(FACTOR_COLUMNS)[2:])}
-        != {"not run"}
-    }
-    assert rows == {line for line in section.splitlines() if line.startswith("| `")} != set()
+    rows = set()
+    for name, recipe in ALL_RECIPES.items():
+        cells = Study(recipe, RESULTS / "recipes.jsonl", trains=False).list_cells(FACTOR_COLUMNS)[2:]
+        if set(cells) != {"not run"}:
+            rows.add(format_row([f"`{name}`", *cells]))
+    assert rows
+    assert rows == {line for line in section.splitlines() if line.startswith("| `")}
 
 
 @pytest.mark.parametrize(
