@@ -63,8 +63,8 @@ def check_factors_deliver_the_rest_of_a_gradient_in_later_steps() -> None:
     exact = gather(given).mean(0)
     for ranks_per_node in select_rows((1, 2)):
         average = build_average(given, TreeState("star", 0.9, ranks_per_node=ranks_per_node))
-        results = torch.stack([flatten(average(given)) for _ in range(24)])
-        assert measure_error(results.mean(0), exact) < measure_error(results[0], exact) / 2.5
+        results = torch.stack([flatten(average(given)) for _ in range(60)])
+        assert measure_error(results.mean(0), exact) < measure_error(results[0], exact) / 4
 
 
 def check_bits_do_not_depend_on_buckets() -> None:
