@@ -10,9 +10,9 @@ from time import thread_time
 import torch
 
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback
-from decentral.compression.trees.bucket import BucketRoutes
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.routes import BucketRoutes
 from decentral.primitives.hops import decode_pieces_, encode_pieces_
 from decentral.primitives.norms import measure_norms_
 from decentral.primitives.pieces import Operands, PieceTable

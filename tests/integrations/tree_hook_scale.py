@@ -47,7 +47,8 @@ def draw_masked(step: int) -> list[Tensor]:
 
 
 def check_collectives_give_the_bits_of_sends() -> None:
-    for bits, ranks_per_node, bucket_mb in select_rows([(4, 1, 25), (2, 2, 1e-6), (1, 1, 1e-6), (32, 2, 25)], 2):
+    rows = [(4, 1, 25), (2, 2, 1e-6), (0.5, 1, 1e-6), (0.5, 2, 25), (1, 1, 1e-6), (32, 2, 25)]
+    for bits, ranks_per_node, bucket_mb in select_rows(rows, 3):
         averages = [
             build_average(draw(SHAPES), TreeState(bits=bits, ranks_per_node=ranks_per_node), bucket_cap_mb=bucket_mb)
             for _ in range(2)
@@ -61,17 +62,18 @@ def check_collectives_give_the_bits_of_sends() -> None:
 
 def check_only_the_complete_graph_has_collectives() -> None:
     rows = [
-        ("complete", 1, {"all_reduce": 1, "all_to_all_single": 2}),
-        ("complete", 2, {"all_to_all_single": 6}),
-        ("star", 1, {"batch_isend_irecv": 4}),
+        ("complete", 4, 1, {"all_reduce": 1, "all_to_all_single": 2}),
+        ("complete", 0.5, 1, {"all_to_all_single": 4}),
+        ("complete", 4, 2, {"all_to_all_single": 6}),
+        ("star", 4, 1, {"batch_isend_irecv": 4}),
     ]
-    for graph, ranks_per_node, expected in rows:
+    for graph, bits, ranks_per_node, expected in rows:
         with use_batch_lanes() as counts:
-            average = build_average(draw(SHAPES), TreeState(graph, ranks_per_node=ranks_per_node))
+            average = build_average(draw(SHAPES), TreeState(graph, bits, ranks_per_node=ranks_per_node))
             average(draw(SHAPES))
             counts.clear()
             average(draw(SHAPES))
-        assert counts == expected, (graph, ranks_per_node, counts)
+        assert counts == expected, (graph, bits, ranks_per_node, counts)
 
 
 def check_the_first_step_has_no_larger_messages_than_the_others() -> None:

@@ -2,9 +2,12 @@
 
 plan           chooses the averages of a bucket by the bits
 bucket         the stages in which a node averages a vector of matrices
+routes         where the blocks of that vector go
 bucket_average runs them in one step, and deals with accumulated gradients and masks
 factor_average the same below 1 bit, where two averages carry low-rank factors
 factors        the arithmetic of these factors
+row_scales     keeps small rows of a factor from being drowned
+riders         bytes that travel within the first of these averages
 stars          has the stages as collectives, for the complete graph
 header         how nodes agree on the step, on accumulation and on masks, along with the norms
 masks          finds the parameters whose scattered zeros must be kept

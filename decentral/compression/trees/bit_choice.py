@@ -10,9 +10,9 @@ from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
-from decentral.compression.trees.block_codes import FACTOR_BITS, is_factorized, is_rotated
-from decentral.compression.trees.factor_average import list_messages
-from decentral.compression.trees.factors import choose_rank, count_dense_bytes, group_matrices
+from decentral.compression.trees.block_codes import is_factorized, is_rotated
+from decentral.compression.trees.factor_average import FactorMessages
+from decentral.compression.trees.factors import choose_rank, count_dense_bytes
 from decentral.compression.trees.matrix import Matrix
 from decentral.topology.trees.packing import Packing
 
@@ -79,8 +79,8 @@ def estimate_efficiency(bits: float) -> float:
 
 
 def count_exchanges(bits: float) -> int:
-    """Return how many all-reduces follow each other in a bucket: each of its averages, after their norms."""
-    return (1 + is_factorized(bits)) * (1 + is_rotated(bits))
+    """Return how many all-reduces follow each other in a bucket: of norms and gradients, or of two factors."""
+    return 1 + is_rotated(bits)
 
 
 def estimate_work(matrices: Sequence[Matrix], bits: float) -> float:
@@ -93,8 +93,7 @@ def estimate_work(matrices: Sequence[Matrix], bits: float) -> float:
 def count_message_bytes(matrices: Sequence[Matrix], bits: float) -> int:
     """Return the bytes of all messages for some gradients, with their norms."""
     if is_factorized(bits):
-        averages = list_messages(matrices, *group_matrices(matrices, bits, is_batched=False))
-        return sum(count_message_bytes(each, FACTOR_BITS) for each in averages)
+        return FactorMessages.of_bucket(matrices, bits).count_bytes()
     return sum(count_dense_bytes(matrix, bits) for matrix in matrices)
 
 

@@ -1,12 +1,9 @@
 """The stages in which one node averages one bucket of gradients. Real ranks and the simulator run the same.
 
-First the nodes agree on the norms, whose maximum travels along the trees. Then the messages do. Each parameter's blocks
-are divided among the trees by their weights, so a block's root depends on its parameter's size and its offset alone.
-Buckets and slices only decide which blocks travel together, and change no bit of the mean.
+First the nodes agree on the norms, whose maximum travels along the trees. Then the messages do.
 """
 
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -14,76 +11,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
-from decentral.compression.trees.header import count_header_bytes
-from decentral.compression.trees.matrix import Matrix
+from decentral.compression.trees.block_codes import TREE_CODES
+from decentral.compression.trees.routes import BucketRoutes
 from decentral.compression.trees.stars import BlockStars, ByteStars, Combine
 from decentral.primitives.dispatch import can_run_kernels
 from decentral.primitives.hops import decode_pieces_, encode_pieces_
-from decentral.primitives.pieces import Operands, Piece, PieceTable, Slot
-from decentral.primitives.quantizer import BLOCK
-from decentral.topology.trees.hops import (
-    Chunk,
-    Hop,
-    Stage,
-    Transfer,
-    divide_among_trees,
-    place_parts,
-    plan_byte_hops,
-    plan_hops,
-)
-from decentral.topology.trees.packing import Packing
-
-_GOLDEN_RATIO = 0.6180339887498949
-
-
-class BucketRoutes:
-    """Where the norms and blocks of some parameters go, as one node sees it.
-
-    Args:
-        matrices: the parameters, in the order in which their gradients follow each other in the bucket.
-
-    Attributes:
-        starts: of each parameter in the bucket, and the bucket's length.
-        parts: the first block of each tree in the node's message, and the block after its last.
-        sizes: the bytes of the bucket's norms with their header, and of one message for the whole bucket.
-        bytes_sent: by this node in one average.
-    """
-
-    def __init__(self, matrices: Sequence[Matrix], packing: Packing, node: int, bits: int) -> None:
-        self.matrices = matrices
-        self.packing = packing
-        self.node = node
-        self.bits = bits
-        self.block_bytes = TREE_CODES[bits].count_bytes(BLOCK)
-        self.starts = [*accumulate((matrix.size for matrix in matrices), initial=0)]
-        norm_sizes = (count_header_bytes(len(matrices)), *(matrix.norm_bytes for matrix in matrices))
-        norm_starts = [*accumulate(size * is_rotated(bits) for size in norm_sizes)]
-        places = zip(self.starts, matrices, norm_starts, strict=False)
-        self.slots = [Slot(start, *matrix, norms) for start, matrix, norms in places if matrix.size]
-        # By parameter, the bounds of each tree's blocks. The size decides which trees get the odd blocks.
-        sizes = [slot.rows * slot.columns for slot in self.slots]
-        self._shares = [divide_among_trees(packing, -(-size // BLOCK), size * _GOLDEN_RATIO % 1) for size in sizes]
-        trees = range(len(packing.weights))
-        blocks = [sum(bounds[tree + 1] - bounds[tree] for bounds in self._shares) for tree in trees]
-        self.parts = place_parts(packing, node, blocks)
-        self.norm_hops, self.norm_buffer = plan_byte_hops(packing, node, norm_starts[-1])
-        self.hops, self.block_buffer = plan_hops(packing, node, self.parts, self.block_bytes)
-        self.sizes = (norm_starts[-1], sum(blocks) * self.block_bytes)
-        self.bytes_sent = _count_sent(self.norm_hops) + _count_sent(self.hops) * self.block_bytes
-
-    def list_pieces(self, chunk: Chunk) -> Iterator[Piece]:
-        """Yield the runs of blocks that make up a chunk. A tree's part has its blocks of each parameter in turn."""
-        tree = chunk.tree
-        lengths = (bounds[tree + 1] - bounds[tree] for bounds in self._shares)
-        starts = [*accumulate(lengths, initial=self.parts[tree][0])]
-        for index in range(bisect_right(starts, chunk.start) - 1, bisect_right(starts, chunk.stop - 1)):
-            start = max(starts[index], chunk.start)
-            blocks = min(starts[index + 1], chunk.stop) - start
-            first = self._shares[index][tree] + start - starts[index]
-            inbox = chunk.inbox + start - chunk.start
-            if blocks:
-                yield Piece(*self.slots[index], first, blocks, start, inbox, chunk.children, chunk.stop - chunk.start)
+from decentral.primitives.pieces import Operands, PieceTable
+from decentral.topology.trees.hops import Chunk, Hop, Stage, Transfer, plan_byte_hops
 
 
 class BucketProgram:
@@ -122,11 +56,14 @@ class BucketProgram:
             upload_tasks(self.table)  # on this thread's stream, for which all lanes wait
         self._union_plans: dict[int, _ByteHops | ByteStars] = {}  # by the bytes of the vector
 
-    def allocate(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> Operands:
-        """Return the operands of one average, with new memory for its norms and messages."""
+    def allocate(
+        self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int, norms: Tensor | None = None
+    ) -> Operands:
+        """Return the operands of one average, with new memory for its messages, and for its norms unless given."""
         routes = self.routes
-        norm_bytes = routes.sizes[0] if self._has_own_collective else self._norms.buffer_bytes
-        norms = gradient.new_empty(norm_bytes, dtype=torch.uint8)
+        if norms is None:
+            norm_bytes = routes.norm_bytes if self._has_own_collective else self._norms.buffer_bytes
+            norms = gradient.new_empty(norm_bytes, dtype=torch.uint8)
         messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
         return Operands(norms, messages, errors, nonfinite, step)
 
@@ -134,17 +71,29 @@ class BucketProgram:
         """Return the stages that replace the node's header and norms by the maximum over all nodes."""
         if self._has_own_collective:
             return [Stage(lambda: None, maximum=operands.norms)]
-        return self._norms.list_stages(operands.norms, _take_maxima)
+        return self._norms.list_stages(operands.norms, take_maxima)
 
-    def list_hop_stages(self, gradient: Tensor, operands: Operands) -> list[Stage[Tensor]]:
-        """Return the stages that make the gradient the mean, once the nodes have the same norms."""
-        encodings = [partial(encode_pieces_, gradient, operands, self.table, *span) for span in self._piece_spans]
+    def list_hop_stages(
+        self, gradient: Tensor, operands: Operands, combine_riders: Callable[[int], None] | None = None
+    ) -> list[Stage[Tensor]]:
+        """Return the stages that make the gradient the mean, once the nodes have the same norms.
+
+        Args:
+            combine_riders: is called with the index of each hop, before its messages are sent.
+        """
+
+        def encode(hop: int) -> None:
+            encode_pieces_(gradient, operands, self.table, *self._piece_spans[hop])
+            if combine_riders is not None:
+                combine_riders(hop)
+
+        encodings = [partial(encode, hop) for hop in range(len(self._piece_spans))]
         decoding = Stage[Tensor](partial(decode_pieces_, gradient, operands, self.table))
         if self._block_stars is not None:
             return [*self._block_stars.list_stages(operands.messages, *encodings), decoding]
         view = partial(_view_spans, operands.messages, unit_bytes=self.routes.block_bytes)
         hops = zip(encodings, self.routes.hops, strict=True)
-        return [*(Stage(encode, view(hop.sends), view(hop.receives)) for encode, hop in hops), decoding]
+        return [*(Stage(compute, view(hop.sends), view(hop.receives)) for compute, hop in hops), decoding]
 
     def list_union_stages(self, parts: Sequence[Tensor]) -> tuple[Sequence[Tensor], list[Stage[Tensor]]]:
         """Return copies of some vectors of uint8, and the stages that set each bit of them that any node has set."""
@@ -164,11 +113,6 @@ class BucketProgram:
         return _ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes))
 
 
-def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:
-    """Return the bytes that a node sends in the stages of `list_union_stages`, for vectors of so many bytes."""
-    return _count_sent(plan_byte_hops(packing, node, nbytes)[0])
-
-
 class _ByteHops(NamedTuple):
     """The all-reduce of a vector of bytes by sends and receives. Its buffer begins with the vector."""
 
@@ -185,7 +129,8 @@ class _ByteHops(NamedTuple):
         return [Stage(partial(combine_chunks, hop.sums), view(hop.sends), view(hop.receives)) for hop in self.hops]
 
 
-def _take_maxima(own: Tensor, received: Tensor) -> None:
+def take_maxima(own: Tensor, received: Tensor) -> None:
+    """Raise each byte of `own: (n,)` to the largest of its column in `received: (rows, n)`."""
     torch.maximum(own, received.amax(0), out=own)
 
 
@@ -199,7 +144,3 @@ def _take_union(own: Tensor, received: Tensor) -> None:
 
 def _view_spans(buffer: Tensor, transfers: Sequence[Transfer], unit_bytes: int) -> list[tuple[int, Tensor]]:
     return [(neighbor, buffer[start * unit_bytes : stop * unit_bytes]) for neighbor, start, stop in transfers]
-
-
-def _count_sent(hops: Sequence[Hop]) -> int:
-    return sum(stop - start for hop in hops for _, start, stop in hop.sends)

@@ -33,6 +33,11 @@ class Accumulated(NamedTuple):
     copies: int  # the ranks whose gradients have been added up in this one; 0 if FSDP adds to the mean later
 
 
+def bound_magnitudes(gradient: Tensor, mean: Tensor, copies: int) -> Tensor:
+    """Return magnitudes whose norms fit a gradient, with an accumulated mean and without."""
+    return gradient.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
+
+
 @dataclass(frozen=True)
 class Step:
     """What a node knows of a bucket in one step, beside its gradient.
@@ -53,7 +58,7 @@ class BucketAverage(ABC):
     """Replaces `gradient: (d,)` by the mean of all nodes. Run `list_stages`, and afterwards `list_mask_stages`.
 
     Args:
-        program, operands: of the first messages, whose norms have the header.
+        program, operands: of the messages whose norms have the header.
     """
 
     def __init__(
@@ -75,7 +80,7 @@ class BucketAverage(ABC):
         return [
             Stage(lambda: self._write_header(header)),
             Stage(self._measure),
-            *self._program.list_norm_stages(self._operands),
+            *self._list_norm_stages(),
             Stage(lambda: self._read_header(header)),
             *self._list_message_stages(),
             Stage(self._add_accumulated),
@@ -83,7 +88,11 @@ class BucketAverage(ABC):
 
     @abstractmethod
     def _measure(self) -> None:
-        """Write the norms of the first messages."""
+        """Write this node's norms."""
+
+    @abstractmethod
+    def _list_norm_stages(self) -> list[Stage[Tensor]]:
+        """Return the stages that replace the header and the norms by their maximum over all nodes."""
 
     @abstractmethod
     def _list_message_stages(self) -> list[Stage[Tensor]]:
@@ -168,9 +177,11 @@ class DenseAverage(BucketAverage):
     def _measure(self) -> None:
         measured = self._gradient
         if self._accumulated is not None:
-            mean, copies = self._accumulated
-            measured = measured.sub(mean, alpha=copies).abs_().add_(mean.abs(), alpha=copies * ACCUMULATED_SHARE)
+            measured = bound_magnitudes(measured, *self._accumulated)
         measure_norms_(measured, self._operands.norms, self._program.table)
+
+    def _list_norm_stages(self) -> list[Stage[Tensor]]:
+        return self._program.list_norm_stages(self._operands)
 
     def _list_message_stages(self) -> list[Stage[Tensor]]:
         return self._program.list_hop_stages(self._gradient, self._operands)

@@ -1,6 +1,7 @@
 """The code below 1 bit: PowerSGD, whose two thin factors travel along the trees in 4 bits.
 
-With g a node's gradient of a matrix, e what the node has not sent yet, and mean the trees' average:
+With g a node's gradient of a matrix, in the shape of `Matrix.oriented`, e what the node has not sent yet, and mean the
+trees' average:
 
     M  = e + g
     P  = mean(M Q), made orthonormal            Q is the last R, made orthonormal; it is random at first
@@ -9,6 +10,10 @@ With g a node's gradient of a matrix, e what the node has not sent yet, and mean
 
 Each node keeps its own error, so no errors have to cancel in a sum that is quantized. P and R are decoded from the same
 bytes on all nodes, so unequal processors differ only by the rounding of one step. Q only probes, and may differ.
+
+The rows of both factors have the scales of `row_scales.py`, on which the nodes agree while P travels. Those of R come
+from the peaks of M's columns, and R is divided by them. Those of P come too late for that, but any P gives a projection
+of M. They only clip the quantizer's error in its small rows.
 
 A gradient reaches later steps in full. So e is dropped if it is not finite, and if the weights have not changed since
 the last backward pass and the script has not kept that gradient either, as with a GAN's discriminator. And if the
@@ -26,7 +31,9 @@ from torch import Tensor
 from decentral.compression.orthonormal import orthonormalize
 from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_rotated
 from decentral.compression.trees.matrix import Matrix
-from decentral.compression.trees.memory import TRAILING_NUMBERS
+from decentral.compression.trees.memory import find_largest_kept_rank, list_kept_sizes
+from decentral.compression.trees.row_scales import encode_scales
+from decentral.primitives.norms import LEAST_DIVISOR
 from decentral.primitives.quantizer import BLOCK
 from decentral.primitives.random_words import draw_uniform
 
@@ -36,6 +43,8 @@ LEVEL_DECAY = 0.9
 """What remains of the recent level after a step."""
 COUNTED_NORM_BITS = 0.05
 """The most bits an element by which norms lower the rank. Those of a narrow matrix would leave no room for factors."""
+HEADROOM = 2.0
+"""The factor by which a row of the mean P may exceed its scale, since the nodes' terms cancel more in other rows."""
 LEVEL = Matrix(1, 1)
 """The sum of a gradient's magnitudes, which travels with P."""
 _CHECKSUM_PRIME = 2**24 - 3  # float32 holds each checksum; none is 0, as that of a new error is
@@ -50,22 +59,31 @@ class Group(NamedTuple):
 
     @property
     def left(self) -> Matrix:
-        return Matrix(self.matrix.rows, self.rank)
+        """P^T, so that a block of the quantizer has one direction."""
+        return Matrix(self.rank, self.matrix.oriented.rows)
 
     @property
     def right(self) -> Matrix:
-        return Matrix(self.matrix.columns, self.rank)
+        """R^T."""
+        return Matrix(self.rank, self.matrix.oriented.columns)
+
+
+class Probe(NamedTuple):
+    """What a node has found of b matrices."""
+
+    levels: Tensor  # (b,)
+    left: Tensor  # (b, rank, rows of M), its term of P^T
+    codes: tuple[Tensor, Tensor]  # (b, rows of M) and (b, columns of M), of the scales of P's and R's rows
 
 
 def choose_rank(matrix: Matrix, bits: float) -> int:
     """Return the rank whose messages are nearest to so many bits an element; 0 if the whole matrix takes fewer."""
-    element_bytes = TREE_CODES[FACTOR_BITS].count_bytes(BLOCK) / BLOCK
-    norm_bytes = min(sum(matrix) + count_dense_bytes(LEVEL), COUNTED_NORM_BITS / 8 * matrix.size)
-    rank = max(1, round((bits / 8 * matrix.size - norm_bytes) / (element_bytes * sum(matrix) + 4)))
-    rank = min(rank, (matrix.rows - 1) // 4)  # so that R takes less than a byte for each element of the matrix
-    group = Group([], matrix, rank)
-    is_smaller = sum(map(count_dense_bytes, (LEVEL, group.left, group.right))) < count_dense_bytes(matrix)
-    return rank if rank > 0 and is_smaller else 0
+    direction_bytes = sum(matrix) * TREE_CODES[FACTOR_BITS].count_bytes(BLOCK) / BLOCK
+    fixed_bytes = sum(matrix) / 2 + count_dense_bytes(LEVEL)
+    counted_bytes = min(fixed_bytes, COUNTED_NORM_BITS / 8 * matrix.size)
+    rank = max(1, round((bits / 8 * matrix.size - counted_bytes) / (direction_bytes or 1)))
+    rank = min(rank, find_largest_kept_rank(matrix))
+    return rank if rank > 0 and fixed_bytes + rank * direction_bytes < count_dense_bytes(matrix) else 0
 
 
 def count_dense_bytes(matrix: Matrix, bits: float = FACTOR_BITS) -> int:
@@ -89,18 +107,26 @@ def group_matrices(matrices: Sequence[Matrix], bits: float, *, is_batched: bool)
     return [*groups.values()], whole
 
 
+def draw_spare_directions(right: Matrix, device: torch.device) -> Tensor:
+    """Return random rows of about the norm 1, which probe in place of those that an R^T of this shape lacks."""
+    like = torch.empty(right, dtype=torch.float32, device=device)
+    return draw_uniform(like, 0).sub_(0.5).mul_((12 / right.columns) ** 0.5)
+
+
 class Factorization:
     """One step of a group of b matrices: `probe`, `project` and `expand`, with an average between each two.
 
     Args:
-        kept: what the node keeps of each matrix, one after the other: e, R, the recent level, the weights' checksum.
+        kept: what the node keeps of each matrix, one after the other; see `list_kept_sizes`.
     """
 
     def __init__(self, group: Group, kept: Tensor) -> None:
         self._kept = kept
-        sizes = [group.matrix.size, group.right.size, *[1] * TRAILING_NUMBERS]
+        sizes = list_kept_sizes(group.matrix, group.rank)
         errors, right, levels, checksums = kept.view(len(group.indices), -1).split_with_sizes(sizes, 1)
         self.errors = errors.view(-1, *group.matrix)
+        self._is_transposed = group.matrix.oriented != group.matrix
+        self._oriented = self.errors.mT if self._is_transposed else self.errors
         self._right = right.view(-1, *group.right)
         self._levels = levels[..., None]
         self._checksums = checksums[..., None]
@@ -119,36 +145,52 @@ class Factorization:
         self._checksums.copy_(checksums)
         _clear_(self.errors, is_discarded if is_accumulated is None else is_discarded & ~is_accumulated)
 
-    def probe(self, gradients: Tensor) -> tuple[Tensor, Tensor]:
-        """Take in `gradients: (b, rows, columns)` in float32; return this node's terms of the levels and of P."""
+    def probe(self, gradients: Tensor, spare: Tensor) -> Probe:
+        """Take in `gradients: (b, rows, columns)` in float32; `spare` is that of `draw_spare_directions`."""
         self._gradients = gradients
         self.errors.add_(gradients)
-        spare = draw_uniform(self._right[0], 0).sub_(0.5).mul_((12 / gradients.shape[2]) ** 0.5)  # columns of norm 1
-        directions = orthonormalize(self._right, spare)
-        return torch.linalg.vector_norm(gradients, 1, (1, 2)), (directions.mT @ self.errors.mT).mT
+        left = orthonormalize(self._right.mT, spare.T).mT @ self._oriented.mT
+        along = 2 if self._is_transposed else 1
+        peaks = torch.maximum(self.errors.amax(along), self.errors.amin(along).neg_())  # far faster than a norm
+        codes = (encode_scales(left.abs().amax(1)), encode_scales(peaks))
+        return Probe(torch.linalg.vector_norm(gradients, 1, (1, 2)), left, codes)
 
-    def replace_gradients(self, gradients: Tensor) -> None:
-        """Take in other gradients in place of those that `probe` was given."""
-        self.errors.add_(gradients - self._gradients)
-        self._gradients = gradients
+    def project(self, levels: Tensor, left: Tensor, scales: Sequence[Tensor], gradients: Tensor | None) -> Tensor:
+        """Return this node's scaled term of R^T. It is that of the M which was probed, since only that fits the scales.
 
-    def project(self, levels: Tensor, left: Tensor) -> Tensor:
-        """Return this node's term of R, given the means of what `probe` has returned."""
+        Args:
+            levels, left: the flat means of a `Probe`'s.
+            scales: of P's and R's rows, flat, as all nodes have agreed on them.
+            gradients: are owed in place of those that `probe` was given.
+        """
+        count, rows, _ = self._oriented.shape
+        left_scales, self._scales = (each.view(count, 1, -1) for each in scales)
+        left = left.view(count, -1, rows)
+        limits = left.abs().amax(2, keepdim=True).mul_(HEADROOM) * left_scales
+        self._left = orthonormalize(left.clamp_(-limits, limits).mT)
         levels = levels.view_as(self._levels)
         has_fallen = self._levels > LARGEST_FALL * levels
         shares = torch.where(has_fallen, levels / self._levels, 1.0)
+        right = (self._left.mT @ self._oriented).mul_(shares).div_(self._scales.clamp(min=LEAST_DIVISOR))
+        if gradients is not None:
+            self.errors.add_(gradients - self._gradients)
+            self._gradients = gradients
         if not has_fallen.is_cpu or has_fallen.any():
             torch.lerp(self._gradients, self.errors, shares, out=self.errors)
         self._levels.copy_(torch.maximum(levels, LEVEL_DECAY * shares * self._levels))
-        self._left = orthonormalize(left.view(*self.errors.shape[:2], -1))
-        return (self._left.mT @ self.errors).mT
+        return right
 
     def expand(self, sent: Tensor, right: Tensor) -> Tensor:
-        """Overwrite the gradients by the mean, and return them; given this node's term of R as it was sent, and R."""
-        self._right.copy_(right.view_as(self._right))
-        # A copy, since a product in main memory may round by the addresses of its operands.
-        self.errors.baddbmm_(self._left, sent.view_as(self._right).clone().mT, alpha=-1)
-        return torch.bmm(self._left, self._right.mT, out=self._gradients)
+        """Overwrite the gradients by the mean, and return them; given what `project` has sent, and its mean."""
+        # In new memory, since a product in main memory may round by the addresses of its operands.
+        sent, right = (each.view_as(self._right) * self._scales for each in (sent, right))
+        self._right.copy_(right)
+        self.errors.baddbmm_(*self._order_factors(sent), alpha=-1)
+        return torch.bmm(*self._order_factors(right), out=self._gradients)
+
+    def _order_factors(self, right: Tensor) -> tuple[Tensor, Tensor]:
+        """Return two matrices whose product is P R^T in the shape of the gradients, given R^T."""
+        return (right.mT, self._left.mT) if self._is_transposed else (self._left, right)
 
 
 def _clear_(values: Tensor, where: Tensor) -> None:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+LEAST_TRANSPOSED_WIDTH = 64
+
 
 class Matrix(NamedTuple):
     """The shape of a gradient, as rows that follow each other in memory."""
@@ -35,6 +37,15 @@ class Matrix(NamedTuple):
     @property
     def size(self) -> int:
         return self.rows * self.columns
+
+    @property
+    def oriented(self) -> "Matrix":
+        """The shape in which factors project each column: this one, or its transpose.
+
+        The shorter the columns, the more of them a rank holds. But a small row is then at the mercy of the large ones,
+        and the columns of a narrow layer are often raw features of very different sizes.
+        """
+        return Matrix(self.columns, self.rows) if self.rows > self.columns >= LEAST_TRANSPOSED_WIDTH else self
 
     @property
     def norm_bytes(self) -> int:

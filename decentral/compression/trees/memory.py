@@ -12,8 +12,22 @@ from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.matrix import Matrix
 from decentral.errors import ConfigError
 
-TRAILING_NUMBERS = 2
-"""Follow the right factor in a parameter's error below 1 bit."""
+
+def list_kept_sizes(matrix: Matrix, rank: int) -> list[int]:
+    """Return the lengths of what a node keeps of a matrix: its error, and with factors of a rank what follows that.
+
+    That is the right factor, the gradients' level, and the weights' checksum.
+    """
+    return [matrix.size, rank * matrix.oriented.columns, 1, 1] if rank else [matrix.size]
+
+
+def find_largest_kept_rank(matrix: Matrix) -> int:
+    """Return the largest rank at which a node keeps at most 5 bytes for each element of a matrix."""
+    return _find_kept_rank(matrix, 5 * matrix.size // 4)
+
+
+def _find_kept_rank(matrix: Matrix, length: int) -> int:
+    return (length - sum(list_kept_sizes(matrix, 1))) // max(matrix.oriented.columns, 1) + 1
 
 
 def _create_flags() -> Tensor:
@@ -89,7 +103,7 @@ class TreeMemory:
         Raises:
             ConfigError: a loaded error has another size than its parameter.
         """
-        sizes = [matrix.size + (rank and rank * matrix.columns + TRAILING_NUMBERS) for matrix in matrices]
+        sizes = [sum(list_kept_sizes(matrix, rank)) for matrix in matrices]
         parts = [self.errors[number] for number in numbers if number in self.errors]
         if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
             return parts[0].as_strided((sum(sizes),), (1,), 0)  # an empty part may have any offset
@@ -120,8 +134,8 @@ class TreeMemory:
 
 
 def _check_size(error: Tensor, matrix: Matrix) -> None:
-    factor = len(error) - matrix.size - TRAILING_NUMBERS
-    if len(error) != matrix.size and not (0 < factor < matrix.size and factor % matrix.columns == 0):
+    rank = _find_kept_rank(matrix, len(error))
+    if len(error) != matrix.size and not (0 < rank < min(matrix) and len(error) == sum(list_kept_sizes(matrix, rank))):
         raise ConfigError(
             f"found a saved error of {len(error)} elements for a parameter of {matrix.size}; load the state with the "
             "model and the ranks_per_node that saved it"

@@ -7,13 +7,13 @@ import torch
 from torch import Tensor
 
 from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, has_error_feedback, is_factorized
-from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.bucket import BucketProgram
 from decentral.compression.trees.bucket_average import Accumulated, BucketAverage, DenseAverage, Step
-from decentral.compression.trees.factor_average import FactorAverage, list_messages
-from decentral.compression.trees.factors import Group, group_matrices
+from decentral.compression.trees.factor_average import FactorAverage, FactorMessages, FactorProgram
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import StepCount, TreeMemory
+from decentral.compression.trees.routes import BucketRoutes
 from decentral.primitives.dispatch import runs_on_kernels
 from decentral.primitives.warm_up import prepare_tree_loops
 from decentral.topology.trees.packing import Packing
@@ -46,33 +46,33 @@ class BucketPlan:
         self._matrices = matrices
         self._bits = bits
         self._device = device
-        self._groups: list[Group] = []
-        self._whole: list[int] = []
+        self._program: BucketProgram | FactorProgram
+        build_program = partial(BucketProgram, terms=terms, device=device, **collectives)
         if is_factorized(bits):
-            self._groups, self._whole = group_matrices(matrices, bits, is_batched=device.type != "cpu")
-            messages = list_messages(matrices, self._groups, self._whole)
-            self.routes = [BucketRoutes(each, packing, node, FACTOR_BITS) for each in messages]
+            messages = FactorMessages.of_bucket(matrices, bits, is_batched=device.type != "cpu")
+            self.routes = messages.plan_routes(packing, node)
+            self._program = FactorProgram(messages, *map(build_program, self.routes))
         else:
             self.routes = [BucketRoutes(matrices, packing, node, int(bits))]
-        self._programs = [BucketProgram(each, terms, device, **collectives) for each in self.routes]
+            self._program = build_program(self.routes[0])
 
     def prepare(
         self, numbers: Sequence[int], weights: Sequence[Weights], memory: TreeMemory, count: StepCount, masks: Masks
     ) -> BeginAverage:
         """Find the errors of the parameters with these numbers; return what begins their average, in any thread."""
         step = Step(self._matrices, weights, masks, count, memory.nonfinite)
-        if not is_factorized(self._bits):
+        if isinstance(self._program, BucketProgram):
             errors = torch.empty(0, dtype=torch.float32, device=self._device)
             if has_error_feedback(self._bits):
                 errors = memory.join_errors(numbers, self._matrices, self._device)
-            return partial(DenseAverage, self._programs[0], errors, step)
-        for index in self._whole:
+            return partial(DenseAverage, self._program, errors, step)
+        for index in self._program.messages.whole:
             memory.errors.pop(numbers[index], None)  # of other bits
         kept = [
             memory.join_errors([numbers[index] for index in indices], [matrix] * len(indices), self._device, rank)
-            for indices, matrix, rank in self._groups
+            for indices, matrix, rank in self._program.messages.groups
         ]
-        return partial(FactorAverage, self._programs, self._groups, self._whole, kept, step)
+        return partial(FactorAverage, self._program, kept, step)
 
 
 def count_bytes_sent(matrices: Sequence[Matrix], packing: Packing, node: int, bits: float) -> int:

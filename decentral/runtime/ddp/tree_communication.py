@@ -12,8 +12,8 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduceState, count_bytes_sent
 from decentral.compression.trees.bit_choice import AUTO, BitSetting
 from decentral.compression.trees.block_codes import has_error_feedback
-from decentral.compression.trees.bucket import count_union_bytes
 from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.routes import count_union_bytes
 from decentral.config.options import method_section
 from decentral.interface.peer import Layout
 from decentral.patches.lazy_dynamo import exclude_from_compilation

@@ -2,6 +2,7 @@
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from functools import partial
 
 import networkx as nx
 import numpy as np
@@ -9,14 +10,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.compression.trees import factors, plan
+from decentral.compression.trees import factor_average, factors
 from decentral.compression.trees.factors import choose_rank
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.plan import BucketPlan, count_bytes_sent
 from decentral.topology.trees.graphs import read_graphs
-from decentral.topology.trees.hops import Stage
+from decentral.topology.trees.hops import Stage, plan_byte_hops
 from decentral.topology.trees.routes import Routes
 
 CPU = torch.device("cpu")
@@ -118,6 +119,40 @@ def test_rows_and_columns_that_never_had_a_gradient_get_zero_also_if_fewer_than_
         assert mean[is_used].bool().float().mean() > 0.9
 
 
+def test_small_rows_and_columns_get_errors_of_about_their_own_size() -> None:
+    """Adam would magnify the error that the large elements of their blocks give them."""
+    nodes = Nodes(0.9)
+    scales = torch.ones(MATRIX)
+    scales[1::5] *= 1e-4
+    scales[:, 2::7] *= 1e-4
+    gradients = (draw(0, (MATRIX.rows, 1)) @ draw(1, (1, MATRIX.columns))[0]) * scales
+    mean = nodes.average(gradients) / scales
+    exact = gradients.mean(0) / scales
+    assert measure_error(mean[:, 2::7][::5], exact[:, 2::7][::5]) < 1
+    assert mean[1::5].norm() < 10 * exact[1::5].norm()
+
+
+def test_a_tall_matrix_gets_the_transposed_mean_of_a_wide_one() -> None:
+    wide = Nodes(0.5)
+    tall = Nodes(0.5, [Matrix(MATRIX.columns, MATRIX.rows)])
+    for step in range(2):
+        assert measure_error(tall.average(draw(step).mT.contiguous()).T, wide.average(draw(step))) < 0.05
+
+
+@pytest.mark.parametrize("graph", [nx.complete_graph(4), nx.cycle_graph(5), nx.star_graph(4)], ids=str)
+def test_a_bucket_takes_no_more_messages_than_one_exchange_for_each_factor(graph: nx.Graph) -> None:
+    """Norms had exchanges of their own, whose headers took a fifth of a slow link."""
+    packing = read_graphs([graph], len(graph), warns=False).packing
+    matrices = (Matrix(256, 256), Matrix(256, 1))
+    memory = TreeMemory()
+    weights = [Weights(number, 0, True, torch.ones(matrix.size).clone) for number, matrix in enumerate(matrices)]
+    begin = BucketPlan(matrices, packing, 0, 0.5, len(graph), CPU).prepare(
+        range(2), weights, memory, memory.begin_step(CPU), Masks()
+    )
+    sends = sum(len(stage.sends) for stage in begin(torch.ones(257 * 256), None).list_stages())
+    assert 0 < sends <= 2 * sum(len(hop.sends) for hop in plan_byte_hops(packing, 0, 2000)[0])
+
+
 def test_a_matrix_that_no_node_uses_gets_zero_at_once() -> None:
     nodes = Nodes(0.5)
     nodes.average(draw(0))
@@ -181,7 +216,8 @@ def test_matrices_of_one_shape_give_the_same_in_a_batch(monkeypatch: pytest.Monk
     """A GPU computes them so."""
     matrices = (MATRIX, Matrix(9, 1), Matrix(50, 60), MATRIX, Matrix(0, 1), Matrix(50, 60))
     single = Nodes(0.5, matrices)
-    monkeypatch.setattr(plan, "group_matrices", lambda *given, **_: factors.group_matrices(*given, is_batched=True))
+    in_batches = partial(factors.group_matrices, is_batched=True)
+    monkeypatch.setattr(factor_average, "group_matrices", lambda *given, **_: in_batches(*given))
     batched = Nodes(0.5, matrices)
     for step in range(2):
         gradients = draw(step, [sum(matrix.size for matrix in matrices)])
