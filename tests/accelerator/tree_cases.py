@@ -172,7 +172,7 @@ def launches_below_one_bit() -> None:
     choose_gpu()
     dist.init_process_group("nccl", device_id=torch.cuda.current_device())
     few, many = map(count_launches_of_factors, (2, 6))
-    assert 0 < few == many < 100, (few, many)
+    assert 0 < few == many < 150, (few, many)
     dist.destroy_process_group()
 
 

@@ -27,8 +27,8 @@ from decentral.compression.trees.factors import (
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.riders import Riders
 from decentral.compression.trees.routes import BucketRoutes, locate_norms
-from decentral.compression.trees.row_scales import SCALE_BITS, decode_scales, take_largest_scales
-from decentral.primitives.bits import count_packed_bytes, pack_bits, unpack_bits
+from decentral.compression.trees.row_scales import SCALE_BITS, ScaleCode, take_largest_scales
+from decentral.primitives.bits import count_packed_bytes
 from decentral.primitives.norms import measure_norms_
 from decentral.topology.trees.hops import Stage
 from decentral.topology.trees.packing import Packing
@@ -90,6 +90,7 @@ class FactorProgram:
         self.second = second
         device = first.table.device
         self.riders = Riders(first.routes, (take_maxima, take_largest_scales), device)
+        self.scale_code = ScaleCode(device)
         self.even_norms = torch.zeros(first.routes.norm_bytes, dtype=torch.uint8, device=device)
         ones = torch.ones(first.routes.starts[-1], dtype=torch.float32, device=device)
         measure_norms_(ones, self.even_norms, first.table)
@@ -142,8 +143,8 @@ class FactorAverage(BucketAverage):
         if self._groups:
             probes = self._probe()
             _join([part for probe in probes for part in (probe.levels, probe.left)], self._left)
-            codes = _join([side for probe in probes for side in probe.codes])
-            _write_(self._scales, pack_bits.definition(codes, SCALE_BITS))  # the loop would make a step wait for numba
+            shares = _join([side for probe in probes for side in probe.shares])
+            _write_(self._scales, self._factors.scale_code.pack(shares))
 
     def _probe(self) -> list[Probe]:
         step = self._step
@@ -185,7 +186,7 @@ class FactorAverage(BucketAverage):
         """Return this node's terms of the right factors, divided by their scales."""
         means = self._left.split_with_sizes(self._factors.left_sizes)
         sizes = self._factors.messages.scale_sizes
-        scales = decode_scales(unpack_bits.definition(self._scales, SCALE_BITS, sum(sizes))).split_with_sizes(sizes)
+        scales = self._factors.scale_code.unpack(self._scales, sum(sizes)).split_with_sizes(sizes)
         terms = []
         for index, (group, factorization) in enumerate(self._groups):
             gradients = None if self._accumulated is None else self._stack_parts(self._gradient, group)

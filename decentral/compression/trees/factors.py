@@ -32,7 +32,7 @@ from decentral.compression.orthonormal import orthonormalize
 from decentral.compression.trees.block_codes import FACTOR_BITS, TREE_CODES, is_rotated
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import find_largest_kept_rank, list_kept_sizes
-from decentral.compression.trees.row_scales import encode_scales
+from decentral.compression.trees.row_scales import find_shares
 from decentral.primitives.norms import LEAST_DIVISOR
 from decentral.primitives.quantizer import BLOCK
 from decentral.primitives.random_words import draw_uniform
@@ -73,7 +73,7 @@ class Probe(NamedTuple):
 
     levels: Tensor  # (b,)
     left: Tensor  # (b, rank, rows of M), its term of P^T
-    codes: tuple[Tensor, Tensor]  # (b, rows of M) and (b, columns of M), of the scales of P's and R's rows
+    shares: tuple[Tensor, Tensor]  # (b, rows of M) and (b, columns of M), from which P's and R's scales follow
 
 
 def choose_rank(matrix: Matrix, bits: float) -> int:
@@ -152,8 +152,8 @@ class Factorization:
         left = orthonormalize(self._right.mT, spare.T).mT @ self._oriented.mT
         along = 2 if self._is_transposed else 1
         peaks = torch.maximum(self.errors.amax(along), self.errors.amin(along).neg_())  # far faster than a norm
-        codes = (encode_scales(left.abs().amax(1)), encode_scales(peaks))
-        return Probe(torch.linalg.vector_norm(gradients, 1, (1, 2)), left, codes)
+        shares = (find_shares(left.abs().amax(1)), find_shares(peaks))
+        return Probe(torch.linalg.vector_norm(gradients, 1, (1, 2)), left, shares)
 
     def project(self, levels: Tensor, left: Tensor, scales: Sequence[Tensor], gradients: Tensor | None) -> Tensor:
         """Return this node's scaled term of R^T. It is that of the M which was probed, since only that fits the scales.

@@ -8,24 +8,34 @@ their codes, so all have the same scales, and no node's row exceeds its scale's 
 import torch
 from torch import Tensor
 
+from decentral.primitives.bits import pack_bits, unpack_bits
+from decentral.primitives.norms import LEAST_DIVISOR
+
 SCALE_BITS = 4
 _LOW = 0x0F
 _HIGH = 0xF0
-_EXPONENT_SHIFT = 23
-_LEAST_EXPONENT = 127 - 2 * _LOW  # in float32, of the code 0 if it were a power too
 
 
-def encode_scales(peaks: Tensor) -> Tensor:
-    """Return uint8 codes for `peaks: (matrices, rows)`, the largest magnitude of each row."""
-    shares = (peaks / peaks.amax(1, keepdim=True)).nan_to_num_(1.0)
-    codes = shares.log2_().div_(2).ceil_().add_(_LOW).clamp_(min=1)
-    return codes.masked_fill_(peaks == 0, 0).to(torch.uint8)
+def find_shares(peaks: Tensor) -> Tensor:
+    """Return `peaks: (matrices, rows)`, the largest magnitude of each row, relative to the largest of its matrix."""
+    return peaks / peaks.amax(1, keepdim=True).clamp_(min=LEAST_DIVISOR)
 
 
-def decode_scales(codes: Tensor) -> Tensor:
-    """Return the scales of some codes, in float32."""
-    exponents = codes.int().mul_(2).add_(_LEAST_EXPONENT).masked_fill_(codes == 0, 0)
-    return (exponents << _EXPONENT_SHIFT).view(torch.float32)
+class ScaleCode:
+    """Turns the shares of rows into bytes, and these into scales, on one device."""
+
+    def __init__(self, device: torch.device) -> None:
+        scales = [0.0, *(4.0 ** (code - _LOW) for code in range(1, _LOW + 1))]
+        self._scales = torch.tensor(scales, dtype=torch.float32, device="cpu").to(device, non_blocking=True)
+
+    def pack(self, shares: Tensor) -> Tensor:
+        """Return the codes of `shares: (n,)`, two in a byte. NaN gets the largest, so an overflow reaches all nodes."""
+        codes = torch.bucketize(shares, self._scales[:-1], out_int32=True)
+        return pack_bits.definition(codes, SCALE_BITS)  # the loop would make a step wait for numba
+
+    def unpack(self, packed: Tensor, size: int) -> Tensor:
+        """Return the `(size,)` scales of some codes."""
+        return self._scales.index_select(0, unpack_bits.definition(packed, SCALE_BITS, size).int())
 
 
 def take_largest_scales(own: Tensor, received: Tensor) -> None:

@@ -12,7 +12,7 @@ from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.riders import Riders
 from decentral.compression.trees.routes import BucketRoutes
-from decentral.compression.trees.row_scales import decode_scales, encode_scales, take_largest_scales
+from decentral.compression.trees.row_scales import ScaleCode, find_shares, take_largest_scales
 from decentral.topology.trees.graphs import read_graphs
 from decentral.topology.trees.hops import Stage
 from tests.compression.trees.test_factors import CPU, run_stages
@@ -51,4 +51,6 @@ def test_each_rider_is_combined_by_its_rule_beside_an_exact_mean(graph: nx.Graph
 @pytest.mark.parametrize("unit", [1e-30, 1.0, 1e30])
 def test_a_scale_is_the_next_power_of_four_above_a_rows_share_of_the_peak(unit: float) -> None:
     peaks = unit * torch.tensor([[1.0, 0.3, 0.2, 0.01, 1e-12, 0.0], [0.0] * 6])
-    assert decode_scales(encode_scales(peaks)).tolist() == [[1, 1, 1 / 4, 1 / 64, 4**-14, 0], [0] * 6]
+    code = ScaleCode(CPU)
+    scales = code.unpack(code.pack(find_shares(peaks).view(-1)), 12)
+    assert scales.tolist() == [1, 1, 1 / 4, 1 / 64, 4**-14] + [0] * 7
