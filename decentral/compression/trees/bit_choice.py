@@ -26,7 +26,7 @@ TIE = 0.01
 
 CANDIDATES: dict[float, float] = {
     **{16: 1.0, 8: 1.0, 4: 1.0, 2: 0.97, 1: 0.83},
-    **{0.9: 0.88, 0.7: 0.84, 0.5: 0.79, 0.4: 0.74, 0.3: 0.68, 0.2: 0.59, 0.15: 0.52, 0.1: 0.42},
+    **{0.9: 0.92, 0.7: 0.89, 0.5: 0.84, 0.4: 0.8, 0.3: 0.74, 0.25: 0.7, 0.2: 0.65, 0.15: 0.58, 0.1: 0.47},
 }
 """The bits among which `auto` chooses, with the samples that DDP needs for a loss divided by those that they need."""
 _WORK: dict[float, float] = {32: 0.35, 16: 0.35, 8: 1.0, 4: 1.0, 2: 1.3, 1: 1.2}

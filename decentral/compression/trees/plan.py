@@ -47,14 +47,14 @@ class BucketPlan:
         self._bits = bits
         self._device = device
         self._program: BucketProgram | FactorProgram
-        build_program = partial(BucketProgram, terms=terms, device=device, **collectives)
         if is_factorized(bits):
             messages = FactorMessages.of_bucket(matrices, bits, is_batched=device.type != "cpu")
             self.routes = messages.plan_routes(packing, node)
-            self._program = FactorProgram(messages, *map(build_program, self.routes))
+            programs = [BucketProgram(each, terms, device, **collectives) for each in self.routes]
+            self._program = FactorProgram(messages, *programs)
         else:
             self.routes = [BucketRoutes(matrices, packing, node, int(bits))]
-            self._program = build_program(self.routes[0])
+            self._program = BucketProgram(self.routes[0], terms, device, **collectives)
 
     def prepare(
         self, numbers: Sequence[int], weights: Sequence[Weights], memory: TreeMemory, count: StepCount, masks: Masks
