@@ -34,6 +34,7 @@ from decentral.interface.peer import Layout
 from launch.benchmarks.line_speeds.runs import read_choice
 from launch.benchmarks.recipe_tasks import Recipe, Settings
 
+LAB_HOSTS = 4
 _LOADED_DATA: dict[str, Data] = {}
 
 
@@ -225,6 +226,21 @@ def train_trees(recipe: Recipe, settings: Settings, bits: float) -> Settings:
     return {"loss": _train(_share_optimizer(_prepare(recipe, settings | method)))}
 
 
+def _build_clock(recipe: Recipe, settings: Settings, ratio: float) -> Settings:
+    """Return a clock with steps of a second, and uplinks at a communication ratio."""
+    model_bits = 32 * _prepare(recipe, settings | {"algorithm": "allreduce"}).task.parameter_count
+    return {"gradient_s": 1, "latency_s": 0, "rate_bit_s": None, "rates": [model_bits / ratio] * settings["nodes"]}
+
+
+def train_asynchronously(recipe: Recipe, settings: Settings, ratio: float, method: Settings) -> Settings:
+    """Return the `loss` of a method without waits, on as many nodes as the lab has hosts, in the time of the steps."""
+    settings = settings | {"nodes": LAB_HOSTS, "batch_size": recipe.batch // LAB_HOSTS}
+    method = method | {"optimizer": settings["optimizer"] | method.get("optimizer", {})}
+    length = dict.fromkeys(["duration_s", "evaluate_every_s"], settings["rounds"])
+    clock = _build_clock(recipe, settings, ratio)
+    return {"loss": _train(_prepare(recipe, settings | method | length | {"clock": clock}))}
+
+
 def train_streaming(
     recipe: Recipe,
     settings: Settings,
@@ -237,16 +253,10 @@ def train_streaming(
     Args:
         transfer_steps: the steps that a node's bandwidth takes to send the model in float32.
     """
-    model_bits = 32 * _prepare(recipe, settings | {"algorithm": "allreduce"}).task.parameter_count
     method = {
         "algorithm": {"name": "streaming", "outer_momentum": outer_momentum, "schedule": schedule},
         "topology": "auto" if recipe.topology == "complete" else recipe.topology,
-        "clock": {
-            "gradient_s": 1,
-            "latency_s": 0,
-            "rate_bit_s": None,
-            "rates": [model_bits / transfer_steps] * recipe.nodes,
-        },
+        "clock": _build_clock(recipe, settings, transfer_steps),
     }
     rows: list[Evaluation] = []
     loss = _train(_prepare(recipe, settings | method), rows)

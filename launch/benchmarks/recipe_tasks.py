@@ -105,6 +105,7 @@ RECIPES["full-bf16"] = Recipe(
 WIDE_RECIPES = {
     "wide": Recipe(WIDE, ADAMW | {"lr": 0.002}, 32, 400),
     "wider": Recipe(WIDER, ADAMW | {"lr": 0.0014}, 32, 400, nodes=4, seeds=1),
+    "wide-long": Recipe(WIDE, ADAMW | {"lr": 0.002}, 32, 4000, nodes=4, seeds=1),
 }
 """For methods below one bit. They run only if they are named."""
 ALL_RECIPES = RECIPES | WIDE_RECIPES

@@ -20,17 +20,21 @@ from statistics import mean
 import torch
 
 from launch.benchmarks.cluster import keep, read_kept
-from launch.benchmarks.recipe_runs import train_ddp, train_powersgd, train_streaming, train_trees
+from launch.benchmarks.recipe_runs import train_asynchronously, train_ddp, train_powersgd, train_streaming, train_trees
 from launch.benchmarks.recipe_tasks import ALL_RECIPES, RECIPES, Recipe, Settings
 
+DILOCO = {"name": "streaming-diloco", "bits": "auto", "outer_lr": 1, "outer_momentum": 0.8}
+ASYNCHRONOUS = {
+    "streaming": {"algorithm": {"name": "streaming", "outer_momentum": "auto"}, "topology": "auto"},
+    "diloco": {"algorithm": DILOCO, "optimizer": {"lr": 0.001, "betas": [0, 0.99]}},
+}
+"""For `wide`. DiLoCo's settings follow those tuned in situation_slow_links_text; with DDP's AdamW it is unstable."""
 METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
     "ddp": train_ddp,
     "4-bit": partial(train_trees, bits=4),
     "2-bit": partial(train_trees, bits=2),
     "1-bit": partial(train_trees, bits=1),
-    "0.9-bit": partial(train_trees, bits=0.9),
-    "0.5-bit": partial(train_trees, bits=0.5),
-    "0.25-bit": partial(train_trees, bits=0.25),
+    **{f"{bits}-bit": partial(train_trees, bits=bits) for bits in (0.9, 0.5, 0.25)},
     "streaming": partial(train_streaming, transfer_steps=0.9),
     "streaming-2-bit": partial(train_streaming, transfer_steps=0.9, schedule={"pass_steps": 1, "bits": 2}),
     "streaming-slow": partial(train_streaming, transfer_steps=3.5),
@@ -39,6 +43,11 @@ METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
     "powersgd-0.5-bit": partial(train_powersgd, bits=0.5),
     "powersgd-3": partial(train_powersgd, rank=3),
     "powersgd-12-every-2": partial(train_powersgd, rank=12, every=2),
+    **{
+        f"{name}-at-{ratio}": partial(train_asynchronously, ratio=ratio, method=method)
+        for name, method in ASYNCHRONOUS.items()
+        for ratio in (30, 60, 200)
+    },
 }
 COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "streaming-2-bit", "powersgd")
 FACTOR_COLUMNS = ("0.5-bit", "powersgd-0.5-bit")

@@ -138,7 +138,7 @@ class DDPCommunication:
             self._low_rank_state = PowerSGDState(
                 averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE, orthogonalization_epsilon=_NORM_EPSILON
             )
-            return _take_turns(_average_in_low_rank), self._low_rank_state
+            return take_turns(_average_in_low_rank), self._low_rank_state
         if averager is not None:
             return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
         if self._options.compression == "bf16":
@@ -198,7 +198,7 @@ def _average_in_low_rank(state: PowerSGDState, bucket: GradBucket) -> torch.futu
     return powerSGD_hook(state, bucket)
 
 
-def _take_turns(hook: Any) -> Any:
+def take_turns(hook: Any) -> Any:
     """Return a communication hook that gives `hook` a bucket only when the bucket before it is averaged.
 
     PowerSGD begins collectives in the callbacks of others. With two buckets under way, their order would differ between

@@ -71,10 +71,11 @@ def test_clipping_applies_to_the_mean_gradient_as_under_ddp() -> None:
 @pytest.mark.parametrize("method", METHODS)
 def test_a_run_is_made_once(method: str, tmp_path: Path) -> None:
     kept = tmp_path / "kept.jsonl"
-    assert Study(RECIPE, kept, trains=False).describe_loss(method, seeds=1) == "not run"
-    loss = Study(RECIPE, kept).find_loss(method, seeds=1)
+    recipe = replace(RECIPE, optimizer={"name": "adamw", "lr": 0.01})
+    assert Study(recipe, kept, trains=False).describe_loss(method, seeds=1) == "not run"
+    loss = Study(recipe, kept).find_loss(method, seeds=1)
     assert loss < inf
-    assert Study(RECIPE, kept, trains=False).find_loss(method, seeds=1) == loss
+    assert Study(recipe, kept, trains=False).find_loss(method, seeds=1) == loss
 
 
 def test_powersgd_gets_the_bytes_of_four_bits() -> None:
