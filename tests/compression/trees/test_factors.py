@@ -1,6 +1,5 @@
 """The code below 1 bit on simulated nodes, against the exact mean and against PowerSGD in NumPy."""
 
-from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial
 
@@ -17,8 +16,9 @@ from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
 from decentral.compression.trees.plan import BucketPlan, count_bytes_sent
 from decentral.topology.trees.graphs import read_graphs
-from decentral.topology.trees.hops import Stage, plan_byte_hops
+from decentral.topology.trees.hops import plan_byte_hops
 from decentral.topology.trees.routes import Routes
+from tests.compression.trees.stages import run_stages
 
 CPU = torch.device("cpu")
 NODES = 3
@@ -53,18 +53,6 @@ class Nodes:
     def owed(self) -> Tensor:
         """The mean of the nodes' errors of the first matrix."""
         return torch.stack([memory.errors[0][: MATRIX.size] for memory in self.memories]).mean(0).view(MATRIX)
-
-
-def run_stages(by_node: Sequence[Sequence[Stage[Tensor]]]) -> None:
-    links: dict[tuple[int, int], deque[Tensor]] = defaultdict(deque)
-    for stages in zip(*by_node, strict=True):
-        for node, stage in enumerate(stages):
-            stage.compute()
-            for receiver, message in stage.sends:
-                links[node, receiver].append(message.clone())
-        for node, stage in enumerate(stages):
-            for sender, target in stage.receives:
-                target.copy_(links[sender, node].popleft())
 
 
 def draw(step: int, shape: Sequence[int] = MATRIX) -> Tensor:

@@ -15,8 +15,9 @@ from decentral.compression.trees.routes import BucketRoutes
 from decentral.compression.trees.row_scales import ScaleCode, find_shares, take_largest_scales
 from decentral.topology.trees.graphs import read_graphs
 from decentral.topology.trees.hops import Stage
-from tests.compression.trees.test_factors import CPU, run_stages
+from tests.compression.trees.stages import run_stages
 
+CPU = torch.device("cpu")
 SIZES = (700, 3)
 
 
