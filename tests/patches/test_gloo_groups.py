@@ -1,6 +1,7 @@
 """gloo still takes its device and timeout from the options, closes after a timeout, and names its threads."""
 
 import sys
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -44,8 +45,11 @@ def test_the_threads_of_a_group_are_recognized() -> None:
     groups = connect_pair()
     for work in [group.barrier() for group in groups]:
         work.wait()
-    names = [(thread / "comm").read_bytes() for thread in set(threads.iterdir()) - before]
-    assert sum(map(is_gloo_thread, names)) >= 4, names  # at each end, one for the device and one for collectives
+    names = {}
+    for thread in set(threads.iterdir()) - before:
+        with suppress(OSError):  # a thread that only connected the pair may just be ending
+            names[int(thread.name)] = (thread / "comm").read_bytes()
+    assert sum(map(is_gloo_thread, names.values())) >= 4, names  # at each end, for the device and for collectives
     # Their waits for a core would count as time that the training has lost, and slow down its messages.
-    of_gloo = {int(thread.name) for thread in threads.iterdir() if b"gloo" in (thread / "comm").read_bytes()}
+    of_gloo = {thread for thread, name in names.items() if b"gloo" in name}
     assert not of_gloo & read_training_times().waiting_s.keys()

@@ -199,6 +199,7 @@ def test_one_rank_of_an_asynchronous_method_may_load_alone(others: str, monkeypa
         while not has_gone_on.wait(0.005):
             assert monotonic() < deadline, "rank 0 waits for the others"
             loop.train([2] if others == "train on" else [])
+        session.join([loop.model])  # the others may be in a step when rank 0 is done
 
     with pytest.warns(Notice, match="node 0 has loaded weights without the other nodes"):
         run_on_ranks(work)
