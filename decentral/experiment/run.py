@@ -285,12 +285,18 @@ def _host_node(
     with ExitStack() as stack:
         if prepared.is_ddp:
             communication = prepared.build_communication(world, epoch)
-            nbytes = sum(parameter.nbytes for parameter in objective.module.parameters())
-            group = ddp_group(world.job, epoch, has_averager=communication.takes_averager, nbytes=nbytes)
-            communication.averager = stack.enter_context(group)
+            kind = HostedDDP
+            if world.transport.survive:
+                from decentral.experiment.loops.surviving_run import HostedSurvivingTrees
+
+                kind = HostedSurvivingTrees
+            else:
+                nbytes = sum(parameter.nbytes for parameter in objective.module.parameters())
+                group = ddp_group(world.job, epoch, has_averager=communication.takes_averager, nbytes=nbytes)
+                communication.averager = stack.enter_context(group)
             communication.straggler = straggler
             stack.callback(communication.close)
-            hosted: HostedRank = HostedDDP(algorithm, driver, peer, objective, communication)
+            hosted: HostedRank = kind(algorithm, driver, peer, objective, communication)
         else:
             stack.enter_context(wrap_user_errors(prepared))
             if world.ranks.size > 1:

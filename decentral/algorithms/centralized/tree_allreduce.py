@@ -2,7 +2,7 @@
 
 Use it on equal links if the communication ratio is 1 or more, or if traffic must stay on the edges of a given graph. It
 is an all-reduce, not gossip: all nodes apply the same mean gradient, and the optimizer is unchanged. In a DDP script,
-`decentral.tree_hook` runs the same all-reduce. It does not support `survive`.
+`decentral.tree_hook` runs the same all-reduce. With `survive`, it goes on when nodes fail.
 
 With n nodes, g a node's gradient, eta the learning rate and Q an unbiased quantizer:
 
@@ -56,6 +56,7 @@ class TreeAllReduce(PlainStep):
 
     uses_torch_ddp: ClassVar[bool] = True
     sums_along_trees: ClassVar[bool] = True
+    survives: ClassVar[bool] = True
     limits: ClassVar[Limits] = DDP.limits
 
     bits: Literal[WholeBits, "auto"] | Annotated[float, Field(ge=FEWEST_BITS, lt=1)] = 4

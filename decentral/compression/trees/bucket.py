@@ -43,7 +43,7 @@ class BucketProgram:
         self.routes = routes
         self._has_own_collective = has_collective and not shares_collective
         self._block_stars = BlockStars(routes.parts, routes.node, routes.block_bytes) if has_collective else None
-        self._norms: _ByteHops | ByteStars = _ByteHops(routes.norm_hops, routes.norm_buffer)
+        self._norms: ByteHops | ByteStars = ByteHops(routes.norm_hops, routes.norm_buffer, routes.sizes[0])
         if has_collective:
             self._norms = ByteStars(routes.packing, routes.node, routes.sizes[0])
         by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
@@ -54,7 +54,7 @@ class BucketProgram:
             from decentral.primitives.kernels.hops import upload_tasks
 
             upload_tasks(self.table)  # on this thread's stream, for which all lanes wait
-        self._union_plans: dict[int, _ByteHops | ByteStars] = {}  # by the bytes of the vector
+        self._union_plans: dict[int, ByteHops | ByteStars] = {}  # by the bytes of the vector
 
     def allocate(
         self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int, norms: Tensor | None = None
@@ -93,7 +93,10 @@ class BucketProgram:
             return [*self._block_stars.list_stages(operands.messages, *encodings), decoding]
         view = partial(_view_spans, operands.messages, unit_bytes=self.routes.block_bytes)
         hops = zip(encodings, self.routes.hops, strict=True)
-        return [*(Stage(compute, view(hop.sends), view(hop.receives)) for compute, hop in hops), decoding]
+        stages = [Stage(compute, view(hop.sends), view(hop.receives)) for compute, hop in hops]
+        size = self.routes.block_bytes
+        parts = [operands.messages[start * size : stop * size] for start, stop in self.routes.parts]
+        return [*stages[:-1], stages[-1]._replace(result=parts), decoding]
 
     def list_union_stages(self, parts: Sequence[Tensor]) -> tuple[Sequence[Tensor], list[Stage[Tensor]]]:
         """Return copies of some vectors of uint8, and the stages that set each bit of them that any node has set."""
@@ -106,27 +109,31 @@ class BucketProgram:
         union = torch.cat([*parts], out=buffer[:nbytes])
         return union.split_with_sizes(sizes), plan.list_stages(buffer, _take_union)
 
-    def _plan_union(self, nbytes: int) -> "_ByteHops | ByteStars":
+    def _plan_union(self, nbytes: int) -> "ByteHops | ByteStars":
         routes = self.routes
         if self._has_own_collective:  # another shard may have no mask, and would not join the collective
             return ByteStars(routes.packing, routes.node, nbytes)
-        return _ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes))
+        return ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes), nbytes)
 
 
-class _ByteHops(NamedTuple):
+class ByteHops(NamedTuple):
     """The all-reduce of a vector of bytes by sends and receives. Its buffer begins with the vector."""
 
     hops: list[Hop]
     buffer_bytes: int
+    nbytes: int
 
     def list_stages(self, buffer: Tensor, combine_: Combine) -> list[Stage[Tensor]]:
+        """Return the stages after which the vector has taken in those of all nodes."""
+
         def combine_chunks(chunks: Sequence[Chunk]) -> None:
             for _, start, stop, inbox, children in chunks:
                 if children:
                     combine_(buffer[start:stop], buffer[inbox : inbox + children * (stop - start)].view(children, -1))
 
         view = partial(_view_spans, buffer, unit_bytes=1)
-        return [Stage(partial(combine_chunks, hop.sums), view(hop.sends), view(hop.receives)) for hop in self.hops]
+        stages = [Stage(partial(combine_chunks, hop.sums), view(hop.sends), view(hop.receives)) for hop in self.hops]
+        return [*stages[:-1], stages[-1]._replace(result=[buffer[: self.nbytes]])]
 
 
 def take_maxima(own: Tensor, received: Tensor) -> None:

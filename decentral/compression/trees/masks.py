@@ -54,10 +54,16 @@ class Masks:
     def __init__(self) -> None:
         self.sizes: dict[int, int] = {}
         self._searched: dict[int, tuple[int, int]] = {}  # by number, the hooks and sampled zeros of the last search
+        self._searches = True
+
+    def assume(self, sizes: dict[int, int]) -> None:
+        """Take the `sizes` of another node, and search nothing from now on."""
+        self.sizes = sizes
+        self._searches = False
 
     def is_due(self, weights: Weights, matrix: Matrix) -> bool:
         """Return whether a parameter must be searched in this step, and remember that it has been."""
-        if min(matrix) < 2 or weights.number in self.sizes:
+        if min(matrix) < 2 or weights.number in self.sizes or not self._searches:
             return False
         signs = (weights.hooks, _count_sampled_zeros(weights.read()) if weights.is_cpu else 0)
         is_due = self._searched.get(weights.number) != signs

@@ -65,3 +65,13 @@ def flatten_as_in_bucket(tensor: Tensor, parameter: Tensor) -> Tensor:
     if not parameter.is_contiguous():
         tensor = tensor.permute(sorted(range(tensor.dim()), key=parameter.stride, reverse=True))
     return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).reshape(-1)
+
+
+def view_as_parameter(values: Tensor, parameter: Tensor) -> Tensor:
+    """Undo `flatten_as_in_bucket`: return a view of its result that has the parameter's shape and order."""
+    if parameter.is_complex():
+        values = torch.view_as_complex(values.view(-1, 2))
+    if parameter.is_contiguous():
+        return values.view(parameter.shape)
+    order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
+    return values.view([parameter.shape[dimension] for dimension in order]).movedim([*range(len(order))], order)

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import ClassVar
 
 from torch import Tensor, nn
@@ -33,6 +33,7 @@ class HostedDDP(HostedRank):
 
     replica: DDPReplica
     mixes: ClassVar[bool] = False
+    _wrapper: nn.Module | None = None
 
     def __init__(
         self,
@@ -51,10 +52,16 @@ class HostedDDP(HostedRank):
     def _build_replica(self, algorithm: Algorithm, peer: Peer) -> DDPReplica:
         peer.layout = self._local.model.layout
         replica = DDPReplica(algorithm, self._local, peer, self.driver, self._communication)
-        replica.node.connect(self._communication, self._objective.module)
+        self._connect(replica)
         self._local.rounds_per_step = self._communication.every
         self._local.before_update = self._objective.finish_gradients  # which clips the mean of all minibatches
         return replica
+
+    def _connect(self, replica: DDPReplica) -> None:
+        self._wrapper = replica.node.connect(self._communication, self._objective.module)
+
+    def _accumulate(self) -> AbstractContextManager[None]:
+        return self.replica.node.accumulate()
 
     def _open_steps(self, node: Node, objective: Objective) -> None:
         """Register no hook, with which a step would cost more than with torch's DDP alone."""
@@ -71,8 +78,8 @@ class HostedDDP(HostedRank):
         own_batch, weight = self._slice(batch)
         if objective.sparsity is not None:  # it derives the weights of this step from `at`
             replica.read_weights()
-        with replica.node.accumulate():
-            loss = objective.backpropagate(at, own_batch, is_extra=is_extra, weight=weight, wrapper=replica.node.model)
+        with self._accumulate():
+            loss = objective.backpropagate(at, own_batch, is_extra=is_extra, weight=weight, wrapper=self._wrapper)
         objective.observe_batch()
         if objective.sparsity is not None:
             replica.model.point_at(at)

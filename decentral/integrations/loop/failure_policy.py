@@ -7,6 +7,7 @@ import networkx as nx
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.crash_report import CrashReport
+from decentral.integrations.loop.ddp.ddp_watcher import DDPWatcher
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
@@ -22,9 +23,11 @@ class FailFast:
 
     Attributes:
         crash_report: the class that reports a script's uncaught error.
+        ddp_watcher: the class that watches a model whose gradients all ranks average.
     """
 
     crash_report = CrashReport
+    ddp_watcher = DDPWatcher
 
     def __init__(self, world: World) -> None:
         self.world = world

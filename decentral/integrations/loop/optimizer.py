@@ -1,6 +1,7 @@
 """The optimizer that a wrapped training loop steps: a torch optimizer whose `step` runs a round of the algorithm."""
 
 from collections.abc import Callable, Iterable, Iterator
+from numbers import Integral
 from typing import Any
 
 import torch
@@ -126,6 +127,33 @@ class GossipOptimizer(Optimizer):
         if steps is None:
             raise ConfigError("found `every` with `seconds`; give a number of steps, or evaluate between timed loops")
         return iterate_with_calls(self.loop, every, call, scheduler, [self, self.inner])
+
+    def microbatches(self, count: int) -> Iterator[int]:
+        """Iterate over this rank's share of a step's microbatches, in place of `range(count)` in a single process.
+
+        Call `backward()` once in each iteration. The loop clears the gradients first. When it ends, they are the sum
+        over all `count` microbatches, on every rank. So divide the loss by `count`, and choose the samples by the step
+        and the number, not by the rank. The batch is then the same on any number of ranks.
+
+        It needs `tree-allreduce` or `ddp`. With `survive`, the other nodes take over the microbatches of a failed one
+        within the same step, and a slow node gets fewer. A rank may get none.
+
+        Args:
+            count: the number of microbatches in a step of the whole job.
+
+        Raises:
+            ConfigError: if `count` is not a positive integer, or the method is another.
+
+        Example:
+            >>> model, optimizer = decentral.wrap(model, optimizer.inner, algorithm="tree-allreduce")
+            >>> for step in optimizer.steps(10):
+            ...     for number in optimizer.microbatches(4):
+            ...         (model(inputs.chunk(4)[number]).sum() / 4).backward()
+            ...     optimizer.step()
+        """
+        if not isinstance(count, Integral) or count < 1:
+            raise ConfigError(f"found optimizer.microbatches({count!r}); required: their number in a step, 1 or more")
+        return self._watcher.iterate_microbatches(int(count))
 
     def epoch(self, loader: Iterable[Any], epoch: int, *, scheduler: LRScheduler | None = None) -> Iterator[Any]:
         """Iterate over this rank's batches of one epoch, in place of a loop of `steps`.

@@ -34,7 +34,6 @@ from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_e
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
-from decentral.integrations.loop.ddp.ddp_watcher import DDPWatcher
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.measurement.step_log import StepLog
@@ -190,7 +189,7 @@ class Session:
     def _build_watcher(self, world: World, replica: Replica, plan: Plan, run_number: int) -> Watcher:
         """Return the watcher of a replica, with DDP among the ranks that average gradients; all ranks call this."""
         if isinstance(replica, DDPReplica) and replica.has_one_model:
-            watcher: Watcher = DDPWatcher(self.world, replica, run_number, self.progress.send_if_awaited)
+            watcher: Watcher = self.failures.ddp_watcher(self.world, replica, run_number, self.progress.send_if_awaited)
         else:
             graph = plan.node_plan.topology
             watcher = Watcher(world, replica, () if graph is None else graph.neighbors(world.rank))

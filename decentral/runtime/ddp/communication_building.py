@@ -29,6 +29,10 @@ def build_communication(
     """
     if not method.sums_along_trees:
         return DDPCommunication(options, layout, dtype, world.job.size)
+    if world.transport.survive:
+        from decentral.runtime.survival.trees.node import SurvivingCommunication
+
+        return SurvivingCommunication(method, layout, dtype, world, run, is_sharded=is_sharded)
     from decentral.runtime.ddp.tree_communication import TreeCommunication
 
     return TreeCommunication(method, layout, dtype, world, run, is_sharded=is_sharded)

@@ -134,6 +134,10 @@ class DDPNode(Node):
         self.end_step(result.loss)
         return None
 
+    def update(self, step_optimizer: Callable[[], None]) -> None:
+        """Step the optimizer, in a step that the loop has not skipped."""
+        step_optimizer()
+
     def _prepare_step(self) -> None:
         """Count what the reducer has sent, and turn the sum of the minibatches' gradients into their mean."""
         self.driver.bytes_sent[self.peer.node] += self._count_bytes(self.round + 1) - self._count_bytes(self.round)

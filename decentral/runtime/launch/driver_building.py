@@ -47,6 +47,7 @@ def build_driver(
     runs_free: bool = False,
     has_exchanges: bool = True,
     runs_ahead: bool = False,
+    has_one_model: bool = False,
 ) -> RankDriver:
     """Build this node's driver for one run, with links to its neighbors.
 
@@ -61,6 +62,7 @@ def build_driver(
         runs_free: whether no node ever waits for another; `auto` then links hosts by TCP in place of gloo.
         has_exchanges: whether the links carry exchanges that suit NCCL. If not, only collectives use NCCL.
         runs_ahead: whether nodes take rounds without a message, and so may have to wait for as many.
+        has_one_model: whether nodes that survive a failure must agree on the outcome of each step.
     """
     neighbor_count = len(topology.neighbors(world.rank)) if topology else 0
     is_over_tcp = world.transport.name in ("gloo", "tcp") or not world.one_machine
@@ -72,7 +74,7 @@ def build_driver(
             require_secret(world.one_machine)
         world = replace(world, prefers_tcp=True)
 
-    builder = _choose_builder(world, topology, epoch)
+    builder = _choose_builder(world, topology, epoch, has_one_model)
     links = builder.connect(largest, pushed, has_exchanges)
     if world.on_linked is not None and epoch == 0 and not builder.is_returning:
         world.on_linked(_describe_links(world, links))
@@ -104,9 +106,15 @@ def _find_known_bytes_per_s(world: World, topology: Topology | None) -> float:
     return min(filter(None, rates_bit_s), default=inf) / 8 / world.size
 
 
-def _choose_builder(world: World, topology: Topology | None, epoch: int) -> "_PlainBuilder | SurvivalBuilder":
+def _choose_builder(
+    world: World, topology: Topology | None, epoch: int, has_one_model: bool
+) -> "_PlainBuilder | SurvivalBuilder":
     if topology is None or not world.transport.survive:
         return _PlainBuilder(world, topology, epoch)
+    if has_one_model:
+        from decentral.runtime.survival.trees.building import TreeSurvivalBuilder
+
+        return TreeSurvivalBuilder(world, topology, epoch)
     from decentral.runtime.survival import building
 
     return building.SurvivalBuilder(world, topology, epoch)

@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -80,6 +81,14 @@ class NodePlan:
     def mixed_graph(self) -> Topology | None:
         """The graph on which different models mix: the graph of groups if nodes form groups, or else `topology`."""
         return self.original_topology if self.algorithm.group_size > 1 else self.topology
+
+    @property
+    def linked_graph(self) -> Topology | None:
+        """The graph whose edges the driver links. Trees have links of their own, unless they must survive failures."""
+        if self.survives and self.algorithm.sums_along_trees:
+            graph = cast(Any, self.algorithm).get_routes(self.nodes).graph
+            return Topology.static("trees", graph, "metropolis")
+        return self.topology
 
     def has_nccl_exchanges(self, transport: Transport) -> bool:
         """Whether NCCL would link neighbors on GPUs; its links carry only messages that both ends expect."""
@@ -184,7 +193,7 @@ class NodePlan:
             world.pacer.begin_run(has_server=self.has_server)
         driver = build_driver(
             world,
-            self.topology,
+            self.linked_graph,
             experiment_digest,
             run_index,
             largest=frame_bytes,
@@ -194,6 +203,7 @@ class NodePlan:
             runs_free=self.is_asynchronous and self.algorithm.never_waits,
             has_exchanges=self.has_nccl_exchanges(world.transport),
             runs_ahead=self.algorithm.runs_ahead,
+            has_one_model=self.algorithm.sums_along_trees,
         )
         if self.survives:
             algorithm = self.algorithm

@@ -10,4 +10,5 @@ leaving.py               a rank that ends before its job
 lifeline.py              ends the ranks of one node together
 guarded_collectives.py   keeps a script's own collectives from hanging when a rank is lost
 protocol/                how neighbors decide who takes part
+trees/                   what `tree-allreduce` needs beyond that, for one result at all nodes
 """

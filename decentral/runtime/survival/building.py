@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from threading import Lock
 from time import monotonic
+from typing import Any
 
 import networkx as nx
 
@@ -28,6 +29,7 @@ from decentral.runtime.survival.protocol.surviving_group import SteppingGroup, S
 from decentral.runtime.survival.protocol.surviving_neighbors import SurvivingNeighbors
 from decentral.runtime.survival.quorum import Quorum
 from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.control_links import Receive
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.tcp.listener import SILENT_S
@@ -39,7 +41,12 @@ class SurvivalBuilder:
 
     Attributes:
         is_returning: whether this process comes to a run that has begun.
+        spare_rounds: as for `LinkPolicy`.
     """
+
+    spare_rounds = 1
+    recorder_class = Recorder
+    health_class = SurvivingHealth
 
     def __init__(self, world: World, topology: Topology, epoch: int) -> None:
         self._world = world
@@ -70,14 +77,22 @@ class SurvivalBuilder:
             world.lifeline.on_silence = partial(membership.leave, "one of its ranks does not answer")
         driver = SurvivingDriver(membership, group, partial(SteppingGroup, group, world.rank), watch, world.ranks)
         reporter = world.open_reporter(self._epoch)
-        quorum = Quorum(world.store, world.starting_nodes)
+        quorum = self._build_quorum()
         # A report is late by SILENT_S if its thread has waited for a decision of an arbiter that has died.
         silence_s = compute_silence_s(world.transport) + 2 * SILENT_S
         members = Members(membership.list_living, Liveness(world.store).is_dead, silence_s, quorum.is_reached)
         driver.coordination = Coordination(reporter, world.open_ending(self._epoch), members)
         reporter.periodic_tasks.append(driver.follow_stop)
-        driver.health = SurvivingHealth(world, reporter, self._topology.neighbors(world.rank), membership, quorum)
+        driver.health = self.health_class(world, reporter, self._topology.neighbors(world.rank), membership, quorum)
         return driver
+
+    def _build_quorum(self) -> Quorum:
+        return Quorum(self._world.store, self._world.starting_nodes)
+
+    def _build_readmission(
+        self, run: RunInfo, membership: Membership[RankEdge], lock: Lock, receive: Receive, *others: Any
+    ) -> Readmission:
+        return Readmission(run, membership, lock, receive, *others)
 
     def _build_membership(self, run: RunInfo, links: Links) -> tuple[SurvivingNeighbors, SurvivingGroup]:
         """Add the links for notices and for collectives; return the node's neighbors, and its group of all nodes."""
@@ -91,11 +106,11 @@ class SurvivalBuilder:
         control = connect_again(replace(connector, is_bulk=False), "control", [*links.by_neighbor])
         sums = connect_again(connector, "sums", [*links.by_neighbor])
         kinds = [links, control, sums]  # each edge has one link of each kind
-        recorder = Recorder(run.node, store, world.open_announcements(), world.notify, ending)
+        recorder = self.recorder_class(run.node, store, world.open_announcements(), world.notify, ending)
         liveness = Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
-            run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
+            run.node, topology.directed_graph, transport, monotonic, recorder, self.spare_rounds, weights
         )
         if self.is_returning:
             membership.incarnation = liveness.read_version(run.node) | 1  # odd: gone, until it is back
@@ -109,8 +124,8 @@ class SurvivalBuilder:
         timeout_s = max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
         relinker = Relinker(connector, store, pools, timeout_s)
-        readmission = Readmission(
-            run, membership, lock, store, ending, relinker, group.receive, world.notify, world.ranks
+        readmission = self._build_readmission(
+            run, membership, lock, group.receive, store, ending, relinker, world.notify, world.ranks
         )
         neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
         announce_linked(store, run.node)

@@ -44,6 +44,11 @@ class Accumulation:
                 self._watch(parameter)
         return [self._means.pop(parameter, None) for parameter in parameters]
 
+    def forget(self) -> None:
+        """Take no gradient for a mean, as after an average that was given up."""
+        self._versions.clear()
+        self._means.clear()
+
     def _watch(self, parameter: Tensor) -> None:
         self._watched.add(parameter)
         # DDP keeps this node of the graph alive. The garbage collector cannot see what its hooks hold.

@@ -42,8 +42,9 @@ def connect_trees(
     """
     job = world.job
     device = parameters[0].device
-    nbytes = sum(parameter.numel() for parameter in parameters) * find_first_bits(bits) / 8
-    packing = _agree_on_packing(world, f"trees/{epoch}", routes, nbytes)
+    key = f"trees/{epoch}"
+    routes = fit_routes(world, key, routes, bits, parameters)
+    packing = Packing.parse(job.broadcast_text(key, routes.packing.to_json() if job.is_first else ""))
     place = TreeRank(packing, job.rank, world.ranks.size, is_sharded)
     has_nccl = job.with_device(device).prepare_groups(epoch).choose_ddp_backend() == "nccl"
     if has_nccl and "nccl" in read_backend(dist.group.WORLD, device):
@@ -65,13 +66,17 @@ def _share_all_parameters(world: World, parameters: Sequence[Any]) -> bool:
     return not world.ranks.any("the start of tree-allreduce", is_partial)
 
 
-def _agree_on_packing(world: World, key: str, routes: Routes, nbytes: float) -> Packing:
+def fit_routes(
+    world: World, key: str, routes: Routes, bits: BitSetting, parameters: Sequence[Tensor], *, may_probe: bool = True
+) -> Routes:
+    """Return the routes with the links that are emulated, or that all nodes probe now if they must and may."""
     if world.pacer is not None:
-        routes = world.pacer.fit_routes(routes, nbytes)
-    elif routes.needs_probes and not world.one_machine and world.ranks.is_first:
+        nbytes = sum(parameter.numel() for parameter in parameters) * find_first_bits(bits) / 8
+        return world.pacer.fit_routes(routes, nbytes)
+    if may_probe and routes.needs_probes and not world.one_machine and world.ranks.is_first:
         links = probe_links(world, key, routes.graph)
-        routes = routes if links is None else routes.with_probes(links.rates, links.latencies)
-    return Packing.parse(world.job.broadcast_text(key, routes.packing.to_json() if world.job.is_first else ""))
+        return routes if links is None else routes.with_probes(links.rates, links.latencies)
+    return routes
 
 
 def _connect_lanes(job: World, epoch: int, neighbors: list[int]) -> ThreadLanes:

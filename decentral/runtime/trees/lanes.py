@@ -27,6 +27,7 @@ RunStages = Callable[[Sequence[Stage[Tensor]]], None]
 """Runs stages whose neighbors are ranks."""
 Job = Callable[[RunStages], object]
 """Averages one bucket, by calling its argument."""
+_Queue = SimpleQueue[tuple[Job, Future[None]] | None]
 
 
 class Wire(Protocol):
@@ -79,7 +80,7 @@ class ThreadLanes(Lanes):
         self._lock = Lock()
         self._failure: Exception | None = None
         self._unfinished: set[Future[None]] = set()
-        self._queues = [SimpleQueue[tuple[Job, Future[None]] | None]() for _ in wires]
+        self._queues = [_Queue() for _ in wires]
         self._turns = cycle(self._queues)
         # Daemons, or a rank that fails between two buckets would not exit before its neighbors have sent theirs.
         self._threads = [
@@ -90,20 +91,26 @@ class ThreadLanes(Lanes):
             thread.start()
 
     def submit(self, job: Job, result: Tensor) -> Future[Tensor]:
-        if self._failure is not None:
-            raise self._failure
+        return self._enqueue(next(self._turns), job, result)
+
+    def _enqueue(self, queue: _Queue, job: Job, result: Tensor) -> Future[Tensor]:
+        self.check()
         done = Future[None]()
         self._unfinished.add(done)
-        next(self._turns).put((job, done))
+        queue.put((job, done))
         # DDP takes an exception that is set on a future for its value. One that a callback raises, it raises too.
         return done.then(lambda _: self._return_or_raise(result))
 
-    def _return_or_raise(self, result: Tensor) -> Tensor:
+    def check(self) -> None:
+        """Raise the first error of any job."""
         if self._failure is not None:
             raise self._failure
+
+    def _return_or_raise(self, result: Tensor) -> Tensor:
+        self.check()
         return result
 
-    def _serve(self, queue: SimpleQueue[tuple[Job, Future[None]] | None], wires: Mapping[int, Wire]) -> None:
+    def _serve(self, queue: _Queue, wires: Mapping[int, Wire]) -> None:
         while (entry := queue.get()) is not None:
             self._perform(*entry, wires)
             del entry  # or the lane would keep its last bucket alive

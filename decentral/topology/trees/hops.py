@@ -42,6 +42,8 @@ class Stage(NamedTuple, Generic[Message]):
         sends, receives: messages with the node at the other end.
         maximum: is replaced by its elementwise maximum over all nodes, by a collective.
         all_to_all: takes the place of a send to each node, and of a receive from each.
+        result: once the stage has ended, these parts hold the same bytes on all nodes. Only the last stage of an
+            exchange by sends and receives has them.
     """
 
     compute: Callable[[], object]
@@ -49,6 +51,7 @@ class Stage(NamedTuple, Generic[Message]):
     receives: Sequence[tuple[int, Message]] = ()
     maximum: Message | None = None
     all_to_all: AllToAll[Message] | None = None
+    result: Sequence[Message] = ()
 
 
 class Chunk(NamedTuple):

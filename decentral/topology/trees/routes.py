@@ -1,5 +1,6 @@
 """What a tree all-reduce knows of its network before the ranks meet: the edges, and perhaps their bandwidths."""
 
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Self
@@ -88,6 +89,23 @@ class Routes:
         measured[measured * ALIKE > highest] = highest
         np.fill_diagonal(measured, np.nanmax(measured, axis=1))
         return self.assume_links(measured, latencies)
+
+    def select(self, neighbors: Mapping[int, Collection[int]]) -> "Routes":
+        """Return the routes among some of the nodes, numbered in the given order. New edges count as the slowest."""
+        import networkx as nx
+
+        graph = nx.Graph({node: [*others] for node, others in neighbors.items()})
+        if nx.utils.edges_equal(graph.edges, self.graph.edges) and len(graph) == len(self.graph):
+            return self
+        network = self.network
+        rates, latencies = np.full((2, network.nodes, network.nodes), np.nan)
+        for first, second in (network.edges.T, network.edges.T[::-1]):
+            rates[first, second] = network.rates
+            latencies[first, second] = network.latencies
+        np.fill_diagonal(rates, network.uplinks)
+        kept = np.ix_([*neighbors], [*neighbors])
+        graph = nx.relabel_nodes(graph, {node: place for place, node in enumerate(neighbors)})
+        return Routes(graph, TreeNetwork.of_matrices(graph, rates[kept], latencies[kept]), has_bandwidths=True)
 
     @cached_property
     def packing(self) -> Packing:

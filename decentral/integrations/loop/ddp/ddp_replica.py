@@ -37,15 +37,16 @@ class DDPReplica(Replica):
         driver: RankDriver,
         communication: DDPCommunication | None,
     ) -> None:
-        super().__init__(algorithm, local, peer, driver)
         self.communication = communication
+        super().__init__(algorithm, local, peer, driver)
         self.has_one_model = communication is not None
         self.accumulates = communication is not None and communication.every > 1
         self._has_sent = False
 
     def _build_node(self, peer: Peer) -> DDPNode:
         model = self.model
-        return DDPNode(self.algorithm, model.x, peer, self.driver, [*model.parameters, *model.local_tensors.parameters])
+        kind = getattr(self.communication, "node_class", DDPNode)
+        return kind(self.algorithm, model.x, peer, self.driver, [*model.parameters, *model.local_tensors.parameters])
 
     @property
     def has_memory(self) -> bool:
@@ -97,7 +98,7 @@ class DDPReplica(Replica):
                 if parameter.grad is not None and not parameter.grad.any():
                     parameter.grad = None
         if not skip:
-            self.local.step_plainly(loss, closure)  # may evaluate the closure again, and so average again
+            self.node.update(partial(self.local.step_plainly, loss, closure))  # a closure may average again
         self._has_sent = False
 
     @property

@@ -1,7 +1,8 @@
 """The `Watcher` of `ddp` and `tree-allreduce`, which also finds out when DDP is to average the script's gradients."""
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,7 @@ from decentral.runtime.replica.user_optimizer import Closure
 from decentral.runtime.shards import get_shard
 
 if TYPE_CHECKING:
-    from decentral.integrations.loop.ddp.shard_gradients import ShardGradients
+    from decentral.integrations.loop.ddp.bucket_gradients import BucketGradients
 
 LONE_SKIP = (
     "only some ranks of ddp skipped an iteration, and they step with the other ranks' gradient; the models stay equal "
@@ -46,13 +47,18 @@ class DDPWatcher(Watcher):
         self._before_wait = before_wait
         self._has_stepped_for_others = False  # with their gradients, in a pass that this node has skipped
         self._is_closed = False
-        self._reducer = self._build_shard_reducer() if self._model.is_sharded else self._build_reducer(world, number)
+        self._job = world.job
+        self._reducer = self._build_reducer(world, number)
 
-    def _build_reducer(self, world: World, number: int) -> DDPReducer:
+    def _build_reducer(self, world: World, number: int) -> "DDPReducer | BucketGradients":
         replica = self.replica
         model = self._model
-        communication = replica.communication
-        assert communication is not None
+        communication: Any = replica.communication
+        if model.is_sharded:
+            from decentral.integrations.loop.ddp.bucket_gradients import BucketGradients
+
+            self._node.use_communication(communication)
+            return BucketGradients(self._node, communication, model.parameters, self._may_send, self._see_average_begin)
         watch = replica.driver.watch
         return DDPReducer(
             self._node,
@@ -68,18 +74,8 @@ class DDPWatcher(Watcher):
             on_wait=lambda: watch.add_computation(replica.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
 
-    def _build_shard_reducer(self) -> "ShardGradients":
-        from decentral.integrations.loop.ddp import shard_gradients
-
-        def may_average() -> bool:
-            return self._may_average() and not self.is_in_no_sync
-
-        communication: Any = self.replica.communication
-        self._node.use_communication(communication)
-        parameters = self._model.parameters
-        return shard_gradients.ShardGradients(
-            self._node, communication, parameters, may_average, self._see_average_begin
-        )
+    def _may_send(self) -> bool:
+        return self._may_average() and not self.is_in_no_sync
 
     def _may_average(self) -> bool:
         return self._node.takes_step and not self.replica.is_suspended
@@ -124,6 +120,30 @@ class DDPWatcher(Watcher):
         self.loads.before_round()
         replica.begin(is_late=is_late)
         self.loads.before_gradient()
+
+    def iterate_microbatches(self, count: int) -> Iterator[int]:
+        if self.replica.accumulates:
+            raise ConfigError(
+                "found optimizer.microbatches with the option `every`, which accumulates too; omit `every`"
+            )
+        self.begin_late()
+        self._reducer.clear_gradients()
+        yield from self._divide(count)
+
+    def _divide(self, count: int) -> Iterator[int]:
+        """Yield this rank's microbatches, and turn the ranks' mean into their sum."""
+        module: Any = self._model.module
+        numbers = range(self._job.rank, count, self._job.size)
+        # FSDP's ranks gather each layer together, so they need equally many passes.
+        if self._model.is_sharded and count % self._job.size:
+            raise ConfigError(f"found {count} microbatches under FSDP; required: a multiple of {self._job.size} ranks")
+        for number in numbers:
+            with nullcontext() if number == numbers[-1] else module.no_sync():
+                yield number
+        self._reducer.finish()
+        gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
+        for gradient in gradients:
+            gradient.mul_(self._job.size)
 
     def step(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         if self.replica.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):

@@ -13,6 +13,7 @@ from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors, check_shareable
 from decentral.integrations.loop.steps.progress import ScriptProgress
+from decentral.integrations.loop.survival.ddp_watcher import SurvivingDDPWatcher
 from decentral.integrations.loop.survival.early_exit import leave_if_early
 from decentral.integrations.loop.survival.last_model import LastModel, keep_last_model, take_last_model
 from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
@@ -67,6 +68,7 @@ class Survival(FailFast):
     """Lets a job that trains one model go on when nodes fail. `FailFast` documents the methods."""
 
     crash_report = SurvivingCrashReport
+    ddp_watcher = SurvivingDDPWatcher
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

@@ -188,6 +188,13 @@ class Watcher:
                 "loss is computed"
             )
 
+    def iterate_microbatches(self, count: int) -> Iterator[int]:  # noqa: ARG002
+        """See `GossipOptimizer.microbatches`."""
+        raise ConfigError(
+            f"found optimizer.microbatches with {type(self.replica.algorithm).__name__}, whose nodes do not add up "
+            "their gradients; use tree-allreduce or ddp, or accumulate in a loop of your own"
+        )
+
     def _check_model(self) -> None:
         """Check that a round can begin and that the model is as it was wrapped; bring the flat vector up to date."""
         self.replica.check_can_begin()

@@ -67,9 +67,13 @@ class Liveness:
         version = self.read_version(rank) | 1  # the next odd version, unless the rank is known to be gone
         self.record(Rumor(rank, version), is_certain=True)
 
+    def read_end(self, rank: int) -> int:
+        """Return the version of the latest `Rumor` by which a rank was known not to train; 0 if there is none."""
+        return read_number(self._store, name_record(self._store, "ended", rank))
+
     def has_ended(self, rank: int) -> bool:
         """Whether a rank is known to have no process that trains. A rank that only `is_dead` may train out of reach."""
-        ended = read_number(self._store, name_record(self._store, "ended", rank))
+        ended = self.read_end(rank)
         return ended > 0 and ended >= self.read_version(rank)
 
     def record_step(self, rank: int, version: int) -> None:
@@ -78,7 +82,7 @@ class Liveness:
 
     def has_stepped(self, rank: int) -> bool:
         """Whether a rank has begun a step since it last ended; True if it has never ended."""
-        ended = read_number(self._store, name_record(self._store, "ended", rank))
+        ended = self.read_end(rank)
         return ended == 0 or read_number(self._store, name_record(self._store, "stepped", rank)) > ended
 
     def is_dead(self, rank: int) -> bool:

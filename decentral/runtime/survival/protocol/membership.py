@@ -42,6 +42,7 @@ from decentral.runtime.survival.protocol.notices import (
     LinkRequest,
     Notice,
     Proposal,
+    Report,
     Rumor,
     Standing,
     describe_exclusion,
@@ -75,6 +76,7 @@ class Membership(Generic[E]):
         keeps_model: whether the node's model is to be mixed into the guide's part, and not replaced.
         tick_s: seconds between two calls of `tick`.
         on_proposal: called with each notice for the `RoundAgreement`.
+        on_report: called with each notice for the `Views`.
     """
 
     def __init__(
@@ -111,6 +113,7 @@ class Membership(Generic[E]):
         self.guide: int | None = None
         self.keeps_model = False
         self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
+        self.on_report: Callable[[Report], None] = lambda _: None
         self._refusals: Counter[int] = Counter()  # by neighbor, its messages that this node has refused
         self._partition_check_at_s = inf
 
@@ -211,6 +214,8 @@ class Membership(Generic[E]):
                 self._spread(notice)
             case Proposal():
                 self.on_proposal(edge, notice)
+            case Report():
+                self.on_report(notice)
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Record an exchange before anything of it is sent. A node that is left out closes all its links instead."""

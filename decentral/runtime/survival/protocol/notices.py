@@ -65,7 +65,26 @@ class Proposal(NamedTuple):
     wave: int = 0  # the number of the wave that finds out whether all nodes wait; 0 before the first wave
 
 
-Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal
+Electorate = tuple[int, list[int], list[int]]
+"""The epoch of a view, its members, and the versions of the latest rumors about them at that time."""
+
+
+class Report(NamedTuple):
+    """What a node says once in an epoch of `trees/views.py`. Most fields are attributes of its `Views`."""
+
+    node: int
+    epoch: int
+    version: int  # of the latest rumor about the node
+    neighbors: tuple[int, ...]
+    passes: int
+    electorates: tuple[Electorate, ...]
+    is_intact: bool  # whether the node still has the links with which it has entered its view
+    is_confirmed: bool
+    exits: tuple[tuple[int, int], ...]
+    claims: tuple[int, ...]
+
+
+Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal | Report
 
 
 class Standing(NamedTuple):

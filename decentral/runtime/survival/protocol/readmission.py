@@ -57,9 +57,9 @@ class Readmission:
 
     Args:
         lock: held during every call of the membership.
+        receive_collective: handles the messages of each edge's link for collectives.
         store: the job's store.
         ending: tells whether the job still trains.
-        receive_collective: handles the messages of each edge's link for collectives.
         notify: called with lines for the user.
         ranks: the ranks of this node.
     """
@@ -69,10 +69,10 @@ class Readmission:
         run: RunInfo,
         membership: Membership[RankEdge],
         lock: Lock,
+        receive_collective: Receive,
         store: Store,
         ending: Ending,
         relinker: Relinker,
-        receive_collective: Receive,
         notify: Callable[[NodeEvent], None],
         ranks: NodeRanks,
     ) -> None:
@@ -80,7 +80,7 @@ class Readmission:
         self.lock = lock
         self.ranks = ranks
         self._extra_rounds = 0  # added to the round that the node's ranks ask for, so that all are granted the same
-        self._run = run
+        self.run = run
         self._node = run.node
         self._ending = ending
         self._relinker = relinker
@@ -121,15 +121,20 @@ class Readmission:
         """Call `Membership.admit`, start calls to lost neighbors, and copy the state that neighbors ask for."""
         with self._asking, self.lock:
             edges = self.membership.admit(round, rounds)
-            missing = self.membership.list_neighbors_to_ask() if self.membership.lost else []
-        for neighbor in missing:
-            if neighbor not in self._repairing or not self._repairing[neighbor].is_alive():
-                self._repairing[neighbor] = self._start_thread(self._repair, neighbor)
+        self.call_missing()
         handover = hand_over() if self._copy_requests else None
         while handover is not None and self._copy_requests:
             copy, outcome = self._copy_requests.pop()
             resolve_future(outcome, partial(copy, round, handover))
         return edges
+
+    def call_missing(self) -> None:
+        """Start the calls to lost neighbors that are due."""
+        with self.lock:
+            missing = self.membership.list_neighbors_to_ask() if self.membership.lost else []
+        for neighbor in missing:
+            if neighbor not in self._repairing or not self._repairing[neighbor].is_alive():
+                self._repairing[neighbor] = self._start_thread(self._repair, neighbor)
 
     def stop_admitting(self) -> list[RankEdge]:
         """Call `Membership.stop_admitting`, and turn away the neighbors that wait for the node's state."""
@@ -161,7 +166,7 @@ class Readmission:
                     outcome.set_exception(TurnedAwayError(refusal))
             return outcome
 
-        with closing(SealedStream(caller.ends[0], self._run.allowed_s(RECORD_BYTES))) as stream:
+        with closing(SealedStream(caller.ends[0], self.run.allowed_s(RECORD_BYTES))) as stream:
             self._serving.add(stream)
             try:
                 serve_state(stream, request_copy)
@@ -234,7 +239,7 @@ class Readmission:
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
             return "all its neighbors have rejected too many messages; see transport.max_refusals"
-        others = (node for node in range(self._run.nodes) if node != self._node)
+        others = (node for node in range(self.run.nodes) if node != self._node)
         if self.membership.guide is None and all(map(self._liveness.has_ended, others)):
             return "no other node is left"
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None

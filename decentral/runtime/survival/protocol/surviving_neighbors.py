@@ -23,7 +23,7 @@ from decentral.runtime.survival.protocol.readmission import Readmission
 from decentral.runtime.survival.protocol.round_agreement import RoundAgreement
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import FrameError, RunInfo
-from decentral.runtime.transport.links import FOR_EVER_S, Finish, Link
+from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, Finish, Link
 from decentral.runtime.transport.neighbors import ExchangeId, Neighbors, Operation
 from decentral.runtime.transport.payload_checks import check_values
 from decentral.runtime.vital_threads import make_vital
@@ -39,6 +39,7 @@ class SurvivingNeighbors(Neighbors):
         bridges: weights of the links around missing neighbors, by the node at the other end.
         recorder: tells the user and the job's store what the membership has decided.
         agreement: agrees with the other nodes on the round of a checkpoint.
+        before_close: called while the links are still open.
     """
 
     def __init__(
@@ -51,13 +52,14 @@ class SurvivingNeighbors(Neighbors):
     ) -> None:
         self._membership = readmission.membership
         self._lock = readmission.lock
-        self._readmission = readmission
+        self.readmission = readmission
         super().__init__(run, links)
         self.lost = self._membership.lost  # the same set, not a copy
         self.recorder = recorder
         self.bridges = self._membership.bridges.weights
         self.agreement = RoundAgreement(run.nodes, self._membership, self._lock, transport.timeout_s)
         self._membership.on_proposal = self.agreement.receive
+        self.before_close: Callable[[], None] = lambda: None
         self._max_magnitude = transport.max_magnitude
         self._is_closing = Event()
         self._heartbeat_thread = Thread(target=make_vital(self._tick), name="heartbeat", daemon=True)
@@ -120,6 +122,21 @@ class SurvivingNeighbors(Neighbors):
                 if edge.neighbor not in nodes:
                     self._membership.give_up(edge, reason)
 
+    def review_links(self, *, gives_up_stuck: bool = False) -> None:
+        """Go on without the neighbors that are gone, for a method whose messages would not tell; raises as `lose`."""
+        with self._lock:
+            current = {self._membership.edges[node] for node in self._membership.edges.keys() - self.lost}
+            edges = [] if self.is_left_out else [*current.union(self._membership.open_edges)]
+        for edge in edges:
+            is_stuck = gives_up_stuck and edge.heartbeat.is_stuck
+            if is_stuck or not (edge.is_open and edge.is_heard) or edge.departure or edge.collective.has_ended.is_set():
+                if not (is_stuck or edge.departure):
+                    _wait_for_notices(edge)
+                with self._lock:
+                    self._membership.give_up(edge, None if edge.departure else NO_ANSWER if is_stuck else CLOSED)
+                if edge in current:
+                    self.lose(edge.neighbor, CLOSED, Operation("an average of gradients", monotonic()))
+
     def drop_all(self) -> None:
         """Close all links, whose neighbors then go on without this node."""
         with self._lock:
@@ -166,7 +183,7 @@ class SurvivingNeighbors(Neighbors):
 
     def leave_together(self) -> bool:
         """Leave if any rank of this node is left out, and return whether one is. All ranks of the node call this."""
-        ranks = self._readmission.ranks
+        ranks = self.readmission.ranks
         membership = self._membership
         with self._lock:
             is_left_out = membership.is_left_out
@@ -219,11 +236,11 @@ class SurvivingNeighbors(Neighbors):
             rounds: number of rounds of the run; None in an asynchronous run.
             hand_over: returns the node's state; called only if a neighbor has asked for it.
         """
-        self._use_links(self._readmission.admit(round, rounds, hand_over))
+        self._use_links(self.readmission.admit(round, rounds, hand_over))
 
     def stop_admitting(self) -> None:
         """Link with no further neighbor until the next `admit`."""
-        self._use_links(self._readmission.stop_admitting())
+        self._use_links(self.readmission.stop_admitting())
 
     def _use_links(self, edges: list[RankEdge]) -> None:
         for edge in edges:
@@ -238,9 +255,10 @@ class SurvivingNeighbors(Neighbors):
         """
         self.stop_admitting()
         self.drop_all()
-        return self._readmission.come_back(present_state)
+        return self.readmission.come_back(present_state)
 
     def close(self) -> None:
+        self.before_close()
         self.stop_admitting()
         failure = self.recorder.find_failure()
         with self._lock:
@@ -251,7 +269,7 @@ class SurvivingNeighbors(Neighbors):
         self._is_closing.set()
         self._heartbeat_thread.join()
         self.recorder.flush()
-        self._readmission.close(monotonic() + RESPONSE_S)
+        self.readmission.close(monotonic() + RESPONSE_S)
         super().close()
 
 

@@ -1,28 +1,27 @@
-"""Hands the gradients of FSDP2's shards to the tree all-reduce, during the backward pass.
+"""Hands gradients to the tree all-reduce during the backward pass, where torch's DDP cannot.
 
-torch's DDP cannot take them: FSDP computes a shard's gradient itself, once it has averaged a layer's gradient over the
-ranks of the node. It then calls the shard's hooks, and from there the gradient goes to the counterparts in other nodes.
+That is so under FSDP2, which computes a shard's gradient itself, once it has averaged a layer's gradient over the ranks
+of the node. It then calls the shard's hooks, and from there the gradient goes to the counterparts in other nodes. And
+it is so under `survive`, whose reducer extends this one.
 """
 
 from collections.abc import Callable, Sequence
 from time import monotonic
 
-import torch
 from torch import Tensor, nn
 from torch.futures import Future
 
-from decentral.compression.trees.matrix import Matrix
 from decentral.integrations.loop.gradient_hooks import call_after_gradient
 from decentral.patches.backward_pass import call_after_backward
 from decentral.patches.lazy_dynamo import exclude_from_compilation
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.ddp.tree_communication import TreeCommunication
-from decentral.runtime.shards import count_parts, get_shard, wrap_shard
-from decentral.runtime.trees.runs import cut_into_runs
+from decentral.runtime.shards import get_shard
+from decentral.runtime.trees.buckets import GradientBucket, form_buckets
 
 
-class ShardGradients:
-    """Averages the gradients of shards after each backward pass, as DDP does those of whole parameters.
+class BucketGradients:
+    """Averages the gradients of parameters or of their shards after each backward pass, as DDP does.
 
     `DDPWatcher` uses it in place of a `DDPReducer`, which describes the public methods and attributes.
 
@@ -43,11 +42,12 @@ class ShardGradients:
         self._node = node
         self._communication = communication
         self._parameters = parameters
-        self._buckets = _form_buckets(parameters, communication.bucket_bytes)
+        self._buckets = form_buckets(parameters, communication.bucket_bytes)
         self._may_average = may_average
         self._on_begin = on_begin
         self._arrived: set[Tensor] = set()  # the parameters with a gradient of this backward pass
-        self._under_way: list[Future[Tensor]] = []  # by bucket
+        self._sent = 0  # buckets of this pass
+        self._under_way: list[Future[Tensor]] = []
         self._zeroed: list[Tensor] = []  # the parameters that were given zeros in place of no gradient
         self._is_averaged = False
         self._averaged_version = 0
@@ -65,44 +65,44 @@ class ShardGradients:
             # Twice, to come after the callback in which FSDP reduces the last gradients.
             call_after_backward(lambda: call_after_backward(self._average))
         self._arrived.add(parameter)
-        for bucket in self._buckets[len(self._under_way) :]:
-            if not self._arrived.issuperset(bucket):
-                break
-            self._send(bucket)
+        while self._sent < len(self._buckets) and self._arrived.issuperset(self._buckets[self._sent].parameters):
+            self._send_next()
 
-    def _send(self, bucket: Sequence[nn.Parameter]) -> None:
-        """Begin to average the next bucket, whose gradients become views of one vector."""
+    def _send_next(self) -> None:
         if not self.has_begun:
             self.has_begun = True
             self._on_begin()
-        self._zeroed += [parameter for parameter in bucket if parameter.grad is None]
-        shards = [torch.zeros_like(get_shard(p)) if p.grad is None else get_shard(p.grad) for p in bucket]
-        joined = torch.cat([shard.reshape(-1) for shard in shards])
-        parts = joined.split([shard.numel() for shard in shards])  # type: ignore[no-untyped-call]
-        for parameter, shard, part in zip(bucket, shards, parts, strict=True):
-            parameter.grad = wrap_shard(part.view(shard.shape), parameter)
-        matrices = tuple(Matrix.of_shape(shard.shape) for shard in shards)
-        communication = self._communication
-        index = len(self._under_way)
-        self._under_way.append(communication.trees.average(joined, index, bucket, matrices, communication.memory))
+        self._send(self._buckets[self._sent])
+        self._sent += 1
+
+    def _send(self, bucket: GradientBucket) -> None:
+        """Begin to average the next bucket."""
+        self._zeroed += [parameter for parameter in bucket.parameters if parameter.grad is None]
+        trees, memory = self._communication.trees, self._communication.memory
+        self._under_way.append(trees.average(bucket.join(), self._sent, bucket.parameters, bucket.matrices, memory))
 
     @exclude_from_compilation
     def _average(self) -> None:
         """Send the remaining buckets, and wait for all."""
-        for bucket in self._buckets[len(self._under_way) :]:
-            self._send(bucket)
+        while self._sent < len(self._buckets):
+            self._send_next()
+        self._sent = 0
+        self._arrived.clear()
         self.waits_since = monotonic()
-        while self._under_way:
-            self._under_way.pop().wait()
+        self._is_averaged = self._wait()
         self._node.waited_s += monotonic() - self.waits_since
         self.waits_since = None
+        self._averaged_version = self._read_gradient_version()
+
+    def _wait(self) -> bool:
+        """Wait for the buckets; return whether the gradients are their mean."""
+        while self._under_way:
+            self._under_way.pop().wait()
         for parameter in self._zeroed:
             if not get_shard(parameter.grad).any():
                 parameter.grad = None
         self._zeroed.clear()
-        self._arrived.clear()
-        self._is_averaged = True
-        self._averaged_version = self._read_gradient_version()
+        return True
 
     def _read_gradient_version(self) -> int:
         return sum(parameter.grad._version for parameter in self._parameters if parameter.grad is not None)
@@ -134,13 +134,3 @@ class ShardGradients:
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()
-
-
-def _form_buckets(parameters: Sequence[nn.Parameter], bucket_bytes: float) -> list[list[nn.Parameter]]:
-    """Group parameters from the last to the first, as their gradients usually arrive.
-
-    Shards count with their mean size, so that all ranks of a node have the same buckets, as a collective needs.
-    """
-    backward = [*reversed(parameters)]
-    sizes = [parameter.numel() * parameter.itemsize // count_parts(parameter) for parameter in backward]
-    return [backward[run] for run in cut_into_runs(sizes, bucket_bytes)]

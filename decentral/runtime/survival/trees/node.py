@@ -1,0 +1,100 @@
+"""The node of `tree-allreduce` under `survive`, and what averages its gradients."""
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+from weakref import finalize, proxy
+
+from torch import nn
+
+from decentral.interface.peer import Computation
+from decentral.runtime.ddp.ddp_node import DDPNode
+from decentral.runtime.ddp.tree_communication import TreeCommunication
+from decentral.runtime.events import log_event
+from decentral.runtime.handover import Handover
+from decentral.runtime.node import Node
+from decentral.runtime.survival.node import SurvivingNode
+from decentral.runtime.survival.trees.average import SurvivingAverage
+from decentral.runtime.survival.trees.exact_return import ExactReadmission
+from decentral.runtime.survival.trees.views import View
+from decentral.runtime.trees.connect import fit_routes
+
+
+class SurvivingDDPNode(DDPNode, SurvivingNode):
+    """A `DDPNode` without torch's DDP, whose group a new process could not join. Its bases document the methods.
+
+    Attributes:
+        has_lost_gradient: whether the node was left out within this step, which it therefore does not take.
+    """
+
+    has_lost_gradient = False
+
+    @property
+    def readmission(self) -> ExactReadmission:
+        """What lets this node and its neighbors come back."""
+        return cast(ExactReadmission, self._rank.membership.readmission)
+
+    def prepare(self) -> bool:
+        neighbors = self._rank.membership
+        self.readmission.keeper.check()
+        neighbors.review_links()
+        # Once the round is admitted, a new link could only begin with the next one.
+        if not neighbors.is_left_out and self.readmission.membership.policy.round < self.round < self.last_round:
+            self.readmission.serve_guests()
+        return super().prepare()
+
+    def begin(self) -> Computation[Any] | None:
+        self.has_lost_gradient = False
+        return Node.begin(self)
+
+    def update(self, step_optimizer: Callable[[], None]) -> None:
+        if not self.has_lost_gradient:
+            self.readmission.journal.see_step()
+            step_optimizer()
+
+    def take_over(self, handover: Handover, x: object = None) -> None:  # noqa: ARG002  no model but the job's is of use
+        self.restart()
+        self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
+
+    def take_lead(self, resumed_step: int) -> None:
+        super().take_lead(resumed_step)
+        self.readmission.keeper.change(lambda views: views.start({self.peer.node: ()}))
+
+
+class SurvivingCommunication(TreeCommunication):
+    """Connects a `SurvivingDDPNode`. Its `trees` are those of the present view.
+
+    Attributes:
+        average: runs the passes, once the node is connected.
+    """
+
+    node_class = SurvivingDDPNode
+
+    def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
+        assert isinstance(node, SurvivingDDPNode)
+        world = self._world
+        self._node = proxy(node)
+        self._members: set[int] = set()
+        may_probe = not (world.returns or world.transport.vacant)
+        routes = fit_routes(world, f"trees/{self._epoch}", self._routes, self._bits, parameters, may_probe=may_probe)
+        run = node.readmission.run
+        keeper = node.readmission.keeper
+        self.average = SurvivingAverage(run, keeper, routes, self._bits, parameters, lambda: self.memory, self._follow)
+        self.average.is_timed = self.is_timed
+        self.trees = self.average.trees
+        self.transport = ", ".join(sorted(node.driver.transports))
+        finalize(node, self.average.close).atexit = False
+
+    def _follow(self, view: View) -> None:
+        self.trees = self.average.trees
+        self._average_bytes.clear()
+        is_new = view.epoch and view.neighbors.keys() != self._members
+        self._members = {*view.neighbors}
+        if is_new and self._world.rank == min(view.neighbors):
+            step = self._node.round
+            line = f"{len(view.neighbors)} of {self._world.size} nodes average their gradients from step {step} on"
+            log_event(logging.INFO, "view", line, members=len(view.neighbors), step=step)
+
+    def close(self) -> None:
+        if hasattr(self, "average"):  # `connect` may have failed
+            self.average.close()
