@@ -20,7 +20,7 @@ EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", 
 STEP_S, RATE = float(os.environ.get("STEP_S", "0.125")), float(os.environ.get("RATE", "0.08"))
 SHIFT = int(os.environ.get("SHIFT", "0"))
 
-transport = {"survive": True, "independent_hosts": "INDEPENDENT" in os.environ}
+transport = {"survive": True, "independent_hosts": "INDEPENDENT" in os.environ, "heal": "HEAL" in os.environ}
 timeout_s, places = (int(os.environ.get(name, "0")) or None for name in ("TIMEOUT_S", "MAX_NODES"))
 decentral.init(transport, timeout_s=timeout_s, max_nodes=places)
 torch.manual_seed(0)
@@ -29,7 +29,9 @@ model = nn.Sequential(nn.Linear(32, 64), nn.Tanh() if "TANH" in os.environ else 
 torch.manual_seed(os.getpid())
 inner = torch.optim.SGD(model.parameters(), RATE, momentum=0.9)
 algorithm = {"name": "streaming", "outer_momentum": "auto", "max_slowdown": 1}  # all nodes have the same data
-_, optimizer = decentral.wrap(model, inner, algorithm=algorithm, topology="auto")
+if TREES := os.environ.get("TREES"):  # names the graph
+    algorithm = {"name": "tree-allreduce", "bits": 2}
+_, optimizer = decentral.wrap(model, inner, algorithm=algorithm, topology=TREES or "auto")
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * STEPS)
 
 checkpoint = Path("checkpoint.pt")
@@ -79,7 +81,9 @@ def train(step: int) -> None:
     have_accident()
     optimizer.step()
     largest = max(parameter.abs().max().item() for parameter in model.parameters())
-    log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
+    tensors = [tensor for p in model.parameters() for tensor in (p, *inner.state.get(p, {}).values())]
+    state = crc32(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors))
+    log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, state=state, process=os.getpid())
     time.sleep(0.005 if Path("hurry").exists() else STEP_S)
 
 

@@ -13,7 +13,7 @@ LAUNCHERS = {
     "python": [sys.executable],
     "torchrun": TORCHRUN,
     "mpirun": mpirun.command(2),
-    "supervise": [sys.executable, *SUPERVISE, "--nproc", "2"],
+    "supervise": [sys.executable, *SUPERVISE, "--nproc", "2", "--restarts", "0"],
 }
 SCRIPT = """import os, sys, torch, decentral
 model = torch.nn.Linear(2, 2)
@@ -90,10 +90,10 @@ for step in optimizer.steps(6):
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("method", "is_advised"), [("tree-allreduce", False), pytest.param("dsgd", True, marks=pytest.mark.long)]
+    ("method", "is_advised"), [("ddp", False), pytest.param("tree-allreduce", True, marks=pytest.mark.long)]
 )
 def test_supervise_advises_survive_only_where_it_works(method: str, is_advised: bool, tmp_path: Path) -> None:
-    """After a kill under `tree-allreduce` it advised `survive`, and with that, `wrap` advised to remove it."""
+    """After a kill under a method that needs all nodes, it advised `survive`, and with that, `wrap` advised to remove it."""
     code, log = run_script(tmp_path, "supervise", KILLED.format(transport="", method=method))
     assert code == 4
     assert ('decentral.init({"survive": True})' in log) == is_advised, log

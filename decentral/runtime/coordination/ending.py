@@ -66,15 +66,26 @@ class Ending:
         (text,) = read_values(self._store, [self._prefix + key])
         return text
 
+    def read_attempt(self) -> int:
+        """Return how often supervisors have started all ranks again. Each attempt ends for a cause of its own."""
+        return int(self._read("attempt") or 0)
+
+    def begin_attempt(self, number: int) -> None:
+        """Record that all ranks start again, after all of the last attempt have ended."""
+        self._store.set(self._prefix + "attempt", str(number))
+
+    def _name_cause(self) -> str:
+        return f"cause/{self.read_attempt()}"
+
     def decide(self, cause: Cause) -> None:
         """End the job for a cause, unless it has one already. This does nothing if the store is gone."""
         with suppress(StoreError):  # the store may have ended with its process; the others then see closed links
-            propose(self._store, self._prefix + "cause", json.dumps(cause))
+            propose(self._store, self._prefix + self._name_cause(), json.dumps(cause))
 
     def read_cause(self) -> Cause | None:
         """Return why the job ends; None while it runs, or if the store is gone."""
         with suppress(StoreError):
-            if text := self._read("cause"):
+            if text := self._read(self._name_cause()):
                 return Cause(*json.loads(text))
         return None
 

@@ -175,7 +175,8 @@ def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorit
 def test_a_job_that_cannot_go_on_says_why_once(
     tmp_path: Path, launcher: str, events: list[str], expected_code: int, text: str
 ) -> None:
-    code, log = run(tmp_path, *LAUNCHERS[launcher], "train.py", "dsgd", STEPS, 1, *events)
+    restarts = ["--restarts", 0] if "fragile" in events else []
+    code, log = run(tmp_path, *LAUNCHERS[launcher], *restarts, "train.py", "dsgd", STEPS, 1, *events)
     assert (code, log.count(text), log.count("Traceback")) == (expected_code, 1, int("raise" in events)), log
     check_none_is_left(tmp_path, 3)
 

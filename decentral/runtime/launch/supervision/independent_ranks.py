@@ -33,6 +33,7 @@ from decentral.runtime.launch.supervision.child_processes import (
     signal_rank,
     undo_shell_code,
 )
+from decentral.runtime.launch.supervision.common_restart import CommonRestart
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import Claims, count_places
 from decentral.runtime.launch.supervision.stalls import StallWatch
@@ -108,6 +109,7 @@ class Supervisor:
         self.advice = ""
         self._liveness = Liveness(job.store)
         self._ending = Ending(job.store)
+        self._common_restart = CommonRestart(job, self._ending)
         self._stalls = StallWatch(job.store)
         self.on_end: Callable[[JobOutcome], None] = lambda _: None
         self._restarts: dict[int, int] = {}  # by claimed rank, the restarts that are left
@@ -235,7 +237,7 @@ class Supervisor:
 
     def wait(self) -> JobOutcome:
         """Wait for the job's outcome. It is success if some rank finishes, and the job could go on without the rest."""
-        while (outcome := self._look()) is None:
+        while (outcome := self._look()) is None or self._restart_all(outcome):
             if self._disturb is not None:
                 self._disturb(self._list_members())
             sleep(LOOK_EVERY_S)
@@ -249,6 +251,33 @@ class Supervisor:
             for rank, how in sorted(self._lost.items()):
                 self._tell(rank, f"{how}; the others continued")
         return outcome
+
+    def _restart_all(self, outcome: JobOutcome) -> bool:
+        """Start this supervisor's ranks again if a killed rank has ended a job without `survive`; return whether."""
+        restart = self._common_restart
+        if not outcome.code or not restart.is_possible:
+            return False
+        for rank, context in self._running.items():  # whose death another rank's error may have outrun
+            if (result := poll_rank(context)) is not None and result.failures:
+                self._request_restart(rank, undo_shell_code(result.failures[0].exitcode))
+        if not restart.is_requested(self.ranks):
+            return False
+        self._end([*self._running], signal.SIGTERM)
+        if not restart.meet(self.ranks) or any(self._claims.claim([rank]) is None for rank in self.ranks):
+            return False
+        self._lost.clear()
+        self._causes.clear()
+        for rank in self.ranks:
+            self._restarts[rank] -= 1
+            self._ending.report_exit(rank, Fate.RUNS)
+            self._begin(rank)
+        return True
+
+    def _request_restart(self, rank: int, code: int) -> None:
+        if code < 0 and self._restarts[rank] > 0 and self._common_restart.is_possible:
+            self._common_restart.request()
+            how = f"was terminated by {signal.Signals(-code).name} after {monotonic() - self._began:.1f} s"
+            self._tell(rank, f"{how}; restarting all ranks, which resume if the script loads a checkpoint")
 
     def _look(self) -> JobOutcome | None:
         """Handle what has happened since the last call; return the outcome once this supervisor is done."""
@@ -426,6 +455,7 @@ class Supervisor:
         self._note_loss(rank, own_exit.reason if own_exit.fate is Fate.FAILED else how)
         if code > 0 and code != ENDED_WITH_NODE:
             self._causes[rank] = failure
+        self._request_restart(rank, code)
         if code < 0 and not self._ending.read_rules().survives:
             return self._explain_loss(NO_SURVIVAL if self._ending.is_survivable() else _NEEDS_ALL)
         is_own = code > 0 and (own_exit.fate is Fate.FAILED or self._is_independent(rank, code))

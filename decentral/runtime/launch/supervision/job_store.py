@@ -78,7 +78,7 @@ class JobStore:
         self.is_first = False
         self.follows_another = False
         self.memory = None if place.loopback else memory
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._joined_at: Address | None = None
         self._rank_server: RankServer | None = None
         self._script_store: ScriptStore | None = None
@@ -173,7 +173,7 @@ class JobStore:
         Raises:
             LostNeighborError: a supervisor did not come in time.
         """
-        place = MeetingPlace(name, "its start", self._timeout_s)
+        place = MeetingPlace(name, "its start", self.timeout_s)
         return meet_outside_run(
             open_outside_run(self.store, rank, starting, place, value), Announcements(self.store, None)
         )
@@ -294,7 +294,12 @@ class JobStore:
 
     def open_script_store(self) -> None:
         """Offer torch's own store to the ranks of this supervisor. Call this before `build_environment`."""
-        self._script_store = ScriptStore(self.store, self.calls, self._timeout_s, self.is_first)
+        self._script_store = ScriptStore(self.store, self.calls, self.timeout_s, self.is_first)
+
+    def renew_script_store(self) -> None:
+        """Replace torch's store by an empty one, for ranks that all start again."""
+        assert self._script_store is not None
+        self._script_store.renew()
 
     def build_environment(self, rank: int, size: int) -> dict[str, str]:
         """Return the variables that give a rank its number and its supervisor; they prevail over any launcher's."""
@@ -307,7 +312,7 @@ class JobStore:
             "MASTER_PORT": str((self._script_store or self.endpoint).port),
             SOCKET_VARIABLE: self._rank_server.path,
             "TORCHELASTIC_RUN_ID": f"decentral-{os.getpid()}",
-            "TORCHELASTIC_RESTART_COUNT": "0",
+            "TORCHELASTIC_RESTART_COUNT": str(self.open_ending().read_attempt()),
             "TORCHELASTIC_USE_AGENT_STORE": str(True),
         }
 

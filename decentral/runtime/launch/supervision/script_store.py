@@ -39,14 +39,20 @@ class ScriptStore:
         self._job_store = job_store
         self._calls = calls
         self._relay: Relay | None = None
+        self._timeout_s = timeout_s
         if is_first:
-            self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
-            self.port: int = self._server.port
+            self.renew()
             line = calls.listen(self._take_call)
             job_store.set(_CONTACT_KEY, line.contact.to_text())
         else:
             self._relay = Relay(self._call_first_host)
             self.port = self._relay.port
+
+    def renew(self) -> None:
+        """Host an empty store, if this is the first supervisor. In an old one, ranks would find dead addresses."""
+        if self._relay is None:
+            self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), self._timeout_s)
+            self.port: int = self._server.port
 
     def _take_call(self, call: Call) -> None:
         Thread(target=self._connect_to_store, args=call.ends, name="script store", daemon=True).start()

@@ -1,6 +1,6 @@
 """The shares of a step's microbatches, against a search of all shares."""
 
-from itertools import product
+from itertools import chain, product
 from random import Random
 
 import pytest
@@ -17,7 +17,7 @@ def test_shares_keep_the_claims_and_end_soonest() -> None:
         owners = [random.choice([None, None, *seconds]) for _ in range(count)]
         claims = {node: [number for number in range(count) if owners[number] == node] for node in seconds}
         shares = divide(count, claims, seconds)
-        assert sorted(sum(shares.values(), [])) == [*range(count)]
+        assert sorted(chain(*shares.values())) == [*range(count)]
         assert all(shares[node][: len(claims[node])] == claims[node] for node in seconds)
         ways = product(*([*seconds] if owner is None else [owner] for owner in owners))
         best_s = min(max(way.count(node) * seconds[node] for node in seconds) for way in ways)

@@ -284,7 +284,7 @@ class Job:
                 second.guest = first
 
     def run(self) -> None:
-        """Harm the job for a while, then mend all links, and wait until each living node has confirmed its last pass."""
+        """Harm the job, then mend all links, and wait until all living nodes have confirmed the last pass."""
         random = self.random
         span = 60 * len(self.nodes) ** 2
         moments = {random.randrange(span) for _ in range(random.randint(1, 4))}
