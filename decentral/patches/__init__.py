@@ -15,7 +15,7 @@ Patches hold no logic of training: they import only `decentral.errors`, and take
     ddp_internals          a hook's DDP; `Join`; buckets; hooks        private attributes of DDP and tensors
     distributed_calls      a script's collectives under a guard        replacing methods and functions of torch
     error_texts            the cause of a RuntimeError                 searching the error's text
-    fsdp_internals         the parameters in a buffer of FSDP          private attributes; a frame
+    fsdp_internals         what a buffer of FSDP has; lone replicas    private attributes; a frame
     gloo_groups            gloo groups on one device, and their end    private options; provoking a timeout
     gloo_waits             waits that end with their connection        calling a C++ method by its symbol
     gradient_watch         a call before a gradient's first use        changing the gradient's class

@@ -1,14 +1,17 @@
-"""Private parts of FSDP2, for its `set_custom_all_reduce`.
+"""Private parts of FSDP2, for its `set_custom_all_reduce`, and to keep it from averaging over replicas.
 
 A custom all-reduce gets a flat buffer. It is told neither the parameters whose gradients are in it, which are only
 those that the backward pass has reached, nor their padded shapes. So this module reads them from its caller's frame.
-Nor does a module say publicly which parameters it shards, and over which process groups.
+Nor does a module say publicly which parameters it shards, and over which process groups, or
+let a caller end HSDP's all-reduce for good: `set_requires_all_reduce(False)` withholds the gradients too.
 
 Needed by: tests/integrations/test_hsdp_hook.py
 Upstream: no report is known. It needs an all-reduce that is given the parameters of its buffer.
 """
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -48,6 +51,24 @@ def list_parameter_groups(module: nn.Module) -> list[ParameterGroup]:
         process_groups = (getattr(mesh, f"{name}_process_group", None) for name in ("replicate", "shard"))
         groups.append(ParameterGroup([shard.parameter for shard in shards], *process_groups))
     return groups
+
+
+def separate_replicas(module: nn.Module) -> list[Callable[[], None]]:
+    """Let an `FSDPModule` under HSDP reduce its gradients only within each replica; return the calls that undo that."""
+    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
+
+    undo: list[Callable[[], None]] = []
+    state = require_attribute(module, "_get_fsdp_state", _PURPOSE)()
+    for group in getattr(state, "_fsdp_param_groups", None) or filter(
+        None, [getattr(state, "_fsdp_param_group", None)]
+    ):
+        if isinstance(both := require_attribute(group, "mesh_info", _PURPOSE), HSDPMeshInfo):
+            within = FSDPMeshInfo(both.mesh, both.shard_mesh_dim)
+            for name in ("mesh_info", "post_forward_mesh_info"):
+                if require_attribute(group, name, _PURPOSE) is both:
+                    setattr(group, name, within)
+                    undo.append(partial(setattr, group, name, both))
+    return undo
 
 
 def list_reduced_shards() -> list[ReducedShard]:

@@ -24,12 +24,20 @@ def count_parts(tensor: Any) -> int:
 
 def list_copies(tensor: Any) -> tuple[int, ...]:
     """Return the ranks of the job that hold the same part of a distributed tensor as this rank, including this rank."""
+    return _cut_mesh(tensor, along_copies=True)
+
+
+def list_parts(tensor: Any) -> tuple[int, ...]:
+    """Return the ranks of the job that hold one whole distributed tensor together with this rank."""
+    return _cut_mesh(tensor, along_copies=False)
+
+
+def _cut_mesh(tensor: Any, *, along_copies: bool) -> tuple[int, ...]:
+    """Return all ranks along the dimensions that replicate, or along the others, at this rank's place in the rest."""
     mesh = tensor.device_mesh
-    # In the mesh, take all ranks along each dimension that replicates, and this rank's coordinate along the others.
-    coordinates = zip(mesh.get_coordinate(), tensor.placements, strict=True)
-    index = tuple(slice(None) if placement.is_replicate() else coordinate for coordinate, placement in coordinates)
-    ranks = mesh.mesh[index]
-    return tuple(sorted(ranks.flatten().tolist()))
+    places = zip(mesh.get_coordinate(), tensor.placements, strict=True)
+    index = tuple(slice(None) if placement.is_replicate() == along_copies else place for place, placement in places)
+    return tuple(sorted(mesh.mesh[index].flatten().tolist()))
 
 
 def wrap_shard(shard: Tensor, like: Any) -> Tensor:

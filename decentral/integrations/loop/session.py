@@ -48,6 +48,7 @@ from decentral.integrations.loop.watch.lone_parameters import LoneParameters
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
+from decentral.patches.fsdp_internals import separate_replicas
 from decentral.patches.replaced_print import load_numba_despite_print
 from decentral.primitives.weighted_sum import use_loops
 from decentral.runtime.drivers.rank import RankDriver
@@ -131,8 +132,9 @@ class Session:
         self._check_arguments(model, optimizer, buffers, samples)
         self.failures.check_wrap()
         reshard(model)
+        replicated = []
         if self.world.ranks.size > 1 and any(map(is_sharded, model.parameters())):
-            check_shards(model, self.world.node_ranks)
+            replicated = check_shards(model, self.world.node_ranks, survives=self.world.transport.survive)
         else:
             check_not_data_parallel(model, optimizer)
         siblings = self._end_earlier_stage(model, optimizer)
@@ -177,6 +179,7 @@ class Session:
         except BaseException:
             driver.close()
             raise
+        wrapped.at_close += [undo for module in replicated for undo in separate_replicas(module)]
         lone.add_exchanged(flat.parameters)
         lone.add_local(flat.local_tensors.names)
         self._wrapped.append(ref(wrapped))

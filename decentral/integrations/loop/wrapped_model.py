@@ -9,7 +9,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -60,6 +60,7 @@ class WrappedModel:
     loan: object = None  # see `Session._collect_dropped`
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     has_left: bool = False  # whether the node ends before the job
+    at_close: list[Callable[[], None]] = field(default_factory=list)  # each undoes a change to the model
     _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
     _has_told_of_lone_save: bool = False
 
@@ -212,6 +213,8 @@ class WrappedModel:
         self.hooks.remove()
         self._checkpoint_hooks.remove()
         self._metric.remove()
+        for undo in self.at_close:
+            undo()
         self.watcher.end(why)
         self.driver.close(graceful=is_graceful)
 

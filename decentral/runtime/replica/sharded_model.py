@@ -12,12 +12,16 @@ from torch import Tensor, nn
 from decentral.errors import ConfigError
 from decentral.interface.peer import Layout
 from decentral.runtime.parameter_views import ParameterCopies
-from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_copies, reshard
+from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_copies, list_parts, reshard
 
 
-def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
-    """Raise ConfigError unless FSDP divides every parameter, and only over `node_ranks`, the ranks of this node."""
-    allowed = set(node_ranks)
+def check_shards(model: nn.Module, node_ranks: Sequence[int], *, survives: bool) -> list[nn.Module]:
+    """Raise ConfigError unless FSDP divides every parameter, and only over `node_ranks`, the ranks of this node.
+
+    Returns:
+        The modules of `fully_shard` if their mesh has the other nodes as replicas, as under HSDP; else nothing.
+    """
+    spans_nodes = set()
     for name, parameter in model.named_parameters():
         mesh = getattr(parameter, "device_mesh", None)
         if mesh is None:
@@ -26,12 +30,17 @@ def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
                 "whole model before decentral.wrap"
             )
         ranks = set(mesh.mesh.flatten().tolist())
-        if not ranks <= allowed:
+        is_within_node = ranks.issubset(node_ranks)
+        spans_nodes.add(not is_within_node)
+        is_replica = not survives and sorted(list_parts(parameter)) == [*node_ranks]
+        if not (is_within_node or is_replica) or len(spans_nodes) > 1:
+            replicas = "" if survives else ", or a mesh with one replica on each node"
             raise ConfigError(
-                f"found parameter {name} on a mesh of the ranks {min(ranks)} to {max(ranks)}; required: ranks of one "
-                f"node, here {min(allowed)} to {max(allowed)}; pass mesh=decentral.node_mesh() to fully_shard, or "
-                "under HSDP replace wrap by decentral.register_hsdp_hook(model)"
+                f"found parameter {name} in {count_parts(parameter)} shards on the ranks {min(ranks)} to {max(ranks)}; "
+                f"required: the shards of all parameters on the ranks of one node, here {min(node_ranks)} to "
+                f"{max(node_ranks)}; pass mesh=decentral.node_mesh() to fully_shard{replicas}"
             )
+    return [module for module in model.modules() if hasattr(module, "reshard")] if True in spans_nodes else []
 
 
 def find_copies(parameters: Sequence[nn.Parameter], node_ranks: range) -> tuple[int, ...] | None:
@@ -45,6 +54,7 @@ def find_copies(parameters: Sequence[nn.Parameter], node_ranks: range) -> tuple[
         return tuple(range(len(node_ranks)))
     divisions = {(list_copies(parameter), count_parts(parameter)) for parameter in parameters}
     ranks, parts = divisions.pop()
+    ranks = tuple(rank for rank in ranks if rank in node_ranks)  # a script's own mesh has the other nodes too
     is_even = not divisions and len(ranks) * parts == len(node_ranks)
     return tuple(rank - node_ranks.start for rank in ranks) if is_even else None
 

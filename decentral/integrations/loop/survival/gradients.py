@@ -4,6 +4,8 @@ It keeps the node's own gradients until their pass has finished, so that it can 
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import isnan
 from typing import cast
 
 import torch
@@ -13,13 +15,20 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.ddp.bucket_gradients import BucketGradients
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
 from decentral.patches.lazy_dynamo import exclude_from_compilation
+from decentral.runtime.shards import count_parts, is_sharded
+from decentral.runtime.survival.trees.edits import Means, list_rates, use_rates
 from decentral.runtime.survival.trees.journal import Journal
+from decentral.runtime.survival.trees.microbatches import Pace
 from decentral.runtime.survival.trees.node import SurvivingCommunication, SurvivingDDPNode
 from decentral.runtime.trees.buckets import GradientBucket
 
 
 class SurvivingGradients(BucketGradients):
-    """Connects a replica, and averages its gradients over the nodes that finish each pass; see `BucketGradients`."""
+    """Connects a replica, and averages its gradients over the nodes that finish each pass; see `BucketGradients`.
+
+    Attributes:
+        is_idle: whether the script leaves this step out, for lack of a batch, so that it will not clip the mean.
+    """
 
     _node: SurvivingDDPNode
 
@@ -28,18 +37,33 @@ class SurvivingGradients(BucketGradients):
     ) -> None:
         communication = cast(SurvivingCommunication, replica.communication)
         parameters = replica.model.parameters
+        ranks = replica.ranks.size
+        if ranks > 1 and not all(is_sharded(each) and count_parts(each) == ranks for each in parameters):
+            raise ConfigError(
+                f"found tree-allreduce with `survive` in nodes of {ranks} ranks that hold copies of parameters; shard "
+                "the model over all ranks of a node with FSDP2, or make each rank a node, with ranks_per_node 1"
+            )
         replica.node.use_communication(communication)
         super().__init__(replica.node, communication, parameters, lambda: self._is_last and may_average(), on_begin)
         self._passes = communication.average
         self._journal = self._node.readmission.journal = Journal(self._node, replica.local, self._buckets)
         self._own: dict[nn.Parameter, Tensor | None] = {}  # the gradients of the buckets that are sent
-        self._means: list[Tensor] = []
+        self._joined: list[Tensor] = []
+        self._means: Means | None = None  # of the last pass, if a member was idle in it
+        self._optimizer = replica.local.example
+        self._pace = Pace()
+        self.is_idle = False
         self._is_dividing = False  # within `iterate_microbatches`
         self._is_last = True  # whether no further microbatch is to be added to the next backward pass
         self._has_tried = False  # whether the last microbatch has had its pass
 
     def iterate_microbatches(self, count: int) -> Iterator[int]:
         """Yield this node's microbatches of a step, until the gradients are the sum of all `count`."""
+        if self._node.ranks.size > 1:
+            raise ConfigError(
+                "found optimizer.microbatches with `survive` in nodes of several ranks, whose shards may lose a node "
+                "in different steps; accumulate in a loop of your own, within model.no_sync()"
+            )
         computed: list[int] = []
         self._is_averaged = False
         self._is_dividing = True
@@ -53,9 +77,9 @@ class SurvivingGradients(BucketGradients):
                 if len(claims) > len(computed):
                     computed.append(claims[len(computed)])
                     self._has_tried = False
-                    self._passes.pace.begin()
+                    self._pace.begin()
                     yield computed[-1]
-                    self._passes.pace.end()
+                    self._pace.end()
                 elif self._is_last:
                     self._average()
         finally:
@@ -80,10 +104,10 @@ class SurvivingGradients(BucketGradients):
             if not self._is_dividing:  # there the view must be the one in which the microbatches were claimed
                 passes.open()
         self._own |= {parameter: parameter.grad for parameter in bucket.parameters}
-        self._means.append(bucket.join())
+        self._joined.append(bucket.join())
         if self._is_dividing:
-            self._means[-1].mul_(passes.trees.place.nodes)
-        passes.add(self._means[-1], bucket.parameters, bucket.matrices)
+            self._joined[-1].mul_(passes.trees.place.nodes)
+        passes.add(self._joined[-1], bucket.parameters, bucket.matrices)
 
     @exclude_from_compilation
     def _average(self) -> None:
@@ -95,20 +119,51 @@ class SurvivingGradients(BucketGradients):
     def _wait(self) -> bool:
         passes = self._passes
         own, self._own = self._own, {}
-        means, self._means = self._means, []
-        is_used = passes.finish([gradient is not None for gradient in own.values()])
-        if is_used is not None:
-            for parameter, has_gradient in zip(own, is_used, strict=True):
-                parameter.grad = parameter.grad if has_gradient else None
-            if passes.keeps_results:
-                self._journal.see_pass(passes.trees, passes.lanes.list_results(), means)
-        elif passes.view is None:  # the script goes on to its step, which the node then leaves out
-            self._node.has_lost_gradient = True
-            torch._foreach_zero_(means)
-        else:
+        buckets, self._joined = self._joined, []
+        flags = [gradient is not None for gradient in own.values()]
+        tally = passes.finish([self.is_idle, *flags], [self._pace.pop_seconds()])
+        self._means = None
+        if tally is None and passes.view is not None:
             for parameter, gradient in own.items():
                 parameter.grad = gradient
-        return is_used is not None or passes.view is None
+            return False
+        if tally is None:  # the script goes on to its step, which the node then leaves out
+            self._node.has_lost_gradient = True
+            torch._foreach_zero_(buckets)
+            return True
+        passes.seconds = {node: seconds for node, (seconds,) in tally.numbers.items()}
+        has_idle_member, *are_used = tally.flags
+        for parameter, is_used in zip(own, are_used, strict=True):
+            parameter.grad = parameter.grad if is_used else None
+        if has_idle_member:
+            self._means = Means(buckets)
+        if passes.keeps_results:
+            self._journal.see_pass(passes.trees, passes.lanes.list_results(), Means(buckets))
+        return True
 
-    def see_forward(self, *, may_be_last: bool) -> None:
-        """Do nothing, since autograd adds to the gradients, where the trees see it."""
+    @contextmanager
+    def share_edits(self, skips: bool) -> Iterator[bool]:
+        """Let idle members step as the others' scripts do, within the context; it yields whether all skip the step.
+
+        All members take each step within it. That costs a pass of its own only if one of them is idle.
+        """
+        means, self._means = self._means, None
+        is_idle, self.is_idle = self.is_idle, False
+        if means is None:
+            yield skips
+            return
+        own = [float(not is_idle), means.find_factor(), *list_rates(self._optimizer.param_groups)]
+        tally = None
+        while tally is None and self._passes.open() is not None:
+            tally = self._passes.finish([skips], own)
+        self._node.has_lost_gradient |= tally is None
+        busy = [] if tally is None or tally.flags[0] else [row for row in tally.numbers.values() if row[0]]
+        if not (is_idle and busy):
+            yield not busy
+            return
+        _, factor, *rates = busy[0]
+        means.multiply_(factor)
+        if isnan(factor):
+            self._node.leave_step("it had no batch, and cannot change the mean gradient as the script does")
+        with use_rates(self._optimizer.param_groups, rates):
+            yield False

@@ -35,6 +35,8 @@ class ScriptStore:
         port: the port on this host's loopback to which the ranks connect.
     """
 
+    port: int
+
     def __init__(self, job_store: Store, calls: Port, timeout_s: float, is_first: bool) -> None:
         self._job_store = job_store
         self._calls = calls
@@ -52,7 +54,7 @@ class ScriptStore:
         """Host an empty store, if this is the first supervisor. In an old one, ranks would find dead addresses."""
         if self._relay is None:
             self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), self._timeout_s)
-            self.port: int = self._server.port
+            self.port = self._server.port
 
     def _take_call(self, call: Call) -> None:
         Thread(target=self._connect_to_store, args=call.ends, name="script store", daemon=True).start()

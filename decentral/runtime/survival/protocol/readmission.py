@@ -49,7 +49,7 @@ NOTICE_S = 60.0
 _REQUEST = Struct("<qq?q?")  # a LinkRequest
 _ANSWER = Struct("<qqqq")  # a LinkAnswer
 _RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
-_FAILURES = BrokenLinkError, LostNeighborError, OSError, StoreError  # an attempt fails, and a later one may not
+FAILURES = BrokenLinkError, LostNeighborError, OSError, StoreError  # an attempt fails, and a later one may not
 
 
 class Readmission:
@@ -148,7 +148,7 @@ class Readmission:
     def _answer(self, caller: Caller) -> None:
         """Answer a call, in a thread of its own."""
         try:
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 if caller.wants_state:
                     self._serve_state(caller)
                 else:
@@ -219,7 +219,7 @@ class Readmission:
             neighbors, sources = json.loads(self.ranks.broadcast_bytes(_RETURN, candidates))  # the first rank's
             for neighbor in neighbors:
                 helpers = [source for source in sources if source != neighbor][:MOST_HELPERS]
-                with suppress(*_FAILURES):
+                with suppress(*FAILURES):
                     return self._come_back_through(neighbor, fetch, helpers)
             sleep(RETRY_INTERVAL_S)
 
@@ -245,7 +245,7 @@ class Readmission:
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
-        """Make one attempt to come back; raises one of `_FAILURES` at all ranks of the node if it fails."""
+        """Make one attempt to come back; raises one of `FAILURES` at all ranks of the node if it fails."""
         keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
         keeps_model = self.ranks.any(_RETURN, self.membership.keeps_model)
         earliest = self.membership.round + 1
@@ -260,7 +260,7 @@ class Readmission:
         return Return(first_round, snapshot, keeps_model)
 
     def _fetch_state(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> tuple[int, Handover]:
-        with self.ranks.fail_together(_RETURN, *_FAILURES):
+        with self.ranks.fail_together(_RETURN, *FAILURES):
             try:
                 return fetch.run(neighbor, helpers)
             except TurnedAwayError as error:
@@ -276,7 +276,7 @@ class Readmission:
         """
         earliest += self._extra_rounds
         first_round = NOT_NOW
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
         (first_rounds,) = self.ranks.agree(_RETURN, first_round)
         if min(first_rounds) == max(first_rounds) >= 0:
@@ -291,7 +291,7 @@ class Readmission:
 
     def _repair(self, neighbor: int) -> None:
         """Try once to link with a lost neighbor or the end of a bridge, in a thread of its own."""
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             if not self.membership.is_left_out:
                 self._request_link(neighbor, self.membership.request_link)
 
@@ -311,7 +311,7 @@ class Readmission:
             return self._relinker.call_for_state(neighbor, self._liveness.is_dead(neighbor))
 
     def _request_link(self, neighbor: int, build_request: Callable[[int], LinkRequest | None]) -> int:
-        """Call a neighbor, ask it for a link, and return the link's first round; raises one of `_FAILURES`."""
+        """Call a neighbor, ask it for a link, and return the link's first round; raises one of `FAILURES`."""
         with self._note_call(neighbor):
             links = self._relinker.call_for_links(neighbor, self._liveness.is_dead(neighbor))
             edge = RankEdge(neighbor, *links)

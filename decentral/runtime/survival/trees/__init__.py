@@ -10,6 +10,7 @@ lanes.py, mail.py  carry the stages of a view over the membership's links
 microbatches.py    divides the microbatches of a step among the members
 exact_return.py    gives a node that comes back the bits of the others
 journal.py         records the steps that such a node misses meanwhile, and replays them
+edits.py           finds how a script has clipped the mean, for such a node and for one without a batch
 state_stream.py    sends it the tensors that it lacks
 node.py            the node and its communication
 building.py        the driver

@@ -2,7 +2,7 @@
 
     view = average.open()
     average.add(bucket), for each bucket
-    used = average.finish(...)        # None: the buckets are spoilt, and the codec's memory is as before
+    tally = average.finish(...)       # None: the buckets are spoilt, and the codec's memory is as before
 
 Each view has a `TreeAverage` of its own, which knows nothing of failures.
 """
@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import cast
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -27,7 +27,7 @@ from decentral.runtime.state_serialization import read_bytes
 from decentral.runtime.survival.protocol.rank_edge import RankEdge
 from decentral.runtime.survival.trees.lanes import ViewLanes
 from decentral.runtime.survival.trees.mail import join_letter, to_content
-from decentral.runtime.survival.trees.microbatches import Pace, divide
+from decentral.runtime.survival.trees.microbatches import divide
 from decentral.runtime.survival.trees.view_keeper import ViewKeeper, name_results
 from decentral.runtime.survival.trees.views import View
 from decentral.runtime.transport.frames import RunInfo
@@ -43,6 +43,13 @@ from decentral.topology.trees.routes import Routes
 _LANE_ERRORS = BrokenLinkError, RuntimeError  # a future of torch turns any error into the second
 
 
+class Tally(NamedTuple):
+    """What the members have told each other with a pass."""
+
+    flags: list[bool]  # whether any of them has set each
+    numbers: dict[int, list[float]]  # by member
+
+
 class SurvivingAverage:
     """Averages buckets of gradients over the members of the present view. Only the thread that steps calls it.
 
@@ -54,7 +61,7 @@ class SurvivingAverage:
     Attributes:
         view: that `open` has returned last.
         trees, lanes: of the last view; at first those of a node alone.
-        pace: of this node's microbatches.
+        seconds: that the members take for a microbatch, by which `claim` divides them. A new view empties it.
         keeps_results: whether `lanes.list_results` is to work for the next pass.
         is_timed: whether fixed bits go without a probe of the links.
     """
@@ -80,12 +87,11 @@ class SurvivingAverage:
         self._accumulation = Accumulation()
         self._saved = TreeMemory()  # as it was before the pass under way
         self._under_way: list[Future[Tensor]] | None = None  # None until a pass has begun
-        self._seconds: dict[int, float] = {}  # the members' paces in the last pass of this view
+        self.seconds: dict[int, float] = {}
         self.view: View | None = None
-        self.pace = Pace()
         self.keeps_results = False
         self.is_timed = False
-        self.lanes = ViewLanes(0, {}, keeper.mail, -1)
+        self.lanes = ViewLanes(0, {}, keeper.mail, -1, parameters[0].device)
         self._build_trees(Routes.of_complete_graph(1).packing, 0)
 
     def _build_trees(self, packing: Packing, place: int) -> None:
@@ -121,11 +127,11 @@ class SurvivingAverage:
         self.lanes.close()
         places = {node: place for place, node in enumerate(view.neighbors)}
         links = {places[node]: edge.collective for node, edge in edges.items()}
-        self.lanes = ViewLanes(places[self._run.node], links, self._keeper.mail, view.epoch)
+        self.lanes = ViewLanes(places[self._run.node], links, self._keeper.mail, view.epoch, self.lanes.device)
         self._build_trees(packing, places[self._run.node])
         if self.is_timed or view.epoch:
             self.trees.meter.omit_review()
-        self._seconds = {}
+        self.seconds = {}
         self._on_view(view)
         return True
 
@@ -156,61 +162,62 @@ class SurvivingAverage:
                 if self._views.is_settled and not self._is_void:
                     is_first = view.passes == self._views.passes
                     claims = view.claims if is_first else dict.fromkeys(view.neighbors, ())
-                    share = divide(count, claims, self._seconds)[self._run.node]
+                    share = divide(count, claims, self.seconds)[self._run.node]
                     self._views.claims = share[: len(self._views.claims) + 1]
                     return self._views.claims, len(share) - len(self._views.claims)
         return [], 0
 
-    def add(self, gradient: Tensor, parameters: Sequence[Tensor], matrices: tuple[Matrix, ...]) -> None:
-        """Begin to average the next bucket in the open view; see `TreeAverage.average`."""
-        memory = self._get_memory()
+    def _begin(self) -> list[Future[Tensor]]:
+        """Return the futures of the pass under way, and begin one if there is none."""
         if self._under_way is None:
             self._under_way = []
-            self._saved = _copy_memory(memory, self._saved)
+            self._saved = _copy_memory(self._get_memory(), self._saved)
             self.lanes.begin_pass(keeps_all=self.keeps_results)
+        return self._under_way
+
+    def add(self, gradient: Tensor, parameters: Sequence[Tensor], matrices: tuple[Matrix, ...]) -> None:
+        """Begin to average the next bucket in the open view; see `TreeAverage.average`."""
+        under_way = self._begin()
         try:
             if not self._is_void:
                 with self._keeper.awaiting_others():  # a step may begin with a probe of the links
-                    future = self.trees.average(gradient, len(self._under_way), parameters, matrices, memory)
-                self._under_way.append(future)
+                    future = self.trees.average(gradient, len(under_way), parameters, matrices, self._get_memory())
+                under_way.append(future)
         except _LANE_ERRORS:
             if not self._is_void:
                 raise
 
-    def finish(self, is_used: Sequence[bool]) -> list[bool] | None:
-        """Wait for the outcome of the pass, after its last bucket.
+    def finish(self, flags: Sequence[bool], numbers: Sequence[float]) -> Tally | None:
+        """Wait for the outcome of the pass, after its last bucket; return None if it is undone.
 
-        Args:
-            is_used: whether this node has a gradient of each parameter.
-
-        Returns:
-            Whether any member has one; None if the pass is undone.
+        A pass may have no bucket, and then only agrees on its tally.
 
         Raises:
             LostNeighborError: as for `open`, or nothing has arrived for too long.
         """
-        futures = self._under_way or []
+        futures = self._begin()
         self._under_way = None
         with suppress(BrokenLinkError):  # of lanes that have failed, as `futures` tell
             if not self._is_void:
-                futures.append(self._send_tally(is_used))
+                futures.append(self._send_tally(flags, numbers))
         with self._keeper.awaiting_others():
             is_finished = self._wait_for_outcome(futures)
         if not is_finished:
             self._undo(futures)
             return None
         assert self.view is not None
-        flags, paces = futures[-1].value().split_with_sizes([len(is_used), 4 * len(self.view.neighbors)])
-        seconds = paces.clone().view(torch.float32).tolist()
-        self._seconds = dict(zip(self.view.neighbors, seconds, strict=True))
-        return [*map(bool, flags.tolist())]
+        tally = futures[-1].value()
+        any_flags = tally[: len(flags)]
+        rows = tally[len(flags) :].clone().view(torch.float64).view(-1, len(numbers))
+        by_member = zip(self.view.neighbors, rows.tolist(), strict=True)
+        return Tally([*map(bool, any_flags.tolist())], dict(by_member))
 
-    def _send_tally(self, is_used: Sequence[bool]) -> Future[Tensor]:
-        """Begin to collect the members' flags and paces, beside the last buckets and in no more hops than they take."""
+    def _send_tally(self, flags: Sequence[bool], numbers: Sequence[float]) -> Future[Tensor]:
+        """Begin to collect the tally, beside the last buckets and in no more hops than they take."""
         place = self.trees.place
-        paces = torch.zeros(place.nodes, dtype=torch.float32, device="cpu")
-        paces[place.node] = self.pace.pop_seconds()
-        own = torch.cat([torch.tensor(is_used, dtype=torch.uint8, device="cpu"), paces.view(torch.uint8)])
+        rows = torch.zeros(place.nodes, len(numbers), dtype=torch.float64, device="cpu")
+        rows[place.node] = rows.new_tensor(numbers)
+        own = torch.cat([rows.new_tensor(flags, dtype=torch.uint8), rows.view(-1).view(torch.uint8)])
         hops = ByteHops(*plan_byte_hops(place.packing, place.node, len(own)), len(own))
         buffer = own.new_empty(hops.buffer_bytes)
         tally = buffer[: len(own)].copy_(own)

@@ -11,19 +11,18 @@
 Nothing rests on the replay: if it has given other bits, or the record was dropped, more tensors differ at the end.
 """
 
-from collections.abc import Callable
-from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from math import inf
+from queue import Empty, SimpleQueue
 from threading import Event
 from time import monotonic
 from typing import Any
 
 from rich.filesize import decimal
 
-from decentral.runtime.handover import Handover, Return
+from decentral.runtime.handover import Return
 from decentral.runtime.survival.protocol.notices import describe_return
-from decentral.runtime.survival.protocol.readmission import Readmission
+from decentral.runtime.survival.protocol.readmission import FAILURES, Readmission
 from decentral.runtime.survival.protocol.relinking import Caller
 from decentral.runtime.survival.trees.journal import Journal, Reader
 from decentral.runtime.survival.trees.state_stream import StateStream
@@ -33,19 +32,27 @@ from decentral.runtime.transport.link_errors import BrokenLinkError
 from decentral.runtime.transport.state_transfer import StateFetch
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 
+_RETURN = "its return to the job"
+_PAUSE = "a step"
+_SNAPSHOT = "a snapshot"
 _MORE = "more steps"
 _LAST = "the last steps"
 _READY = "ready"
 
 
 class _Guest:
-    """A node that this one helps to come back. The thread that steps sets the futures."""
+    """A node that this one helps to come back. The thread that steps gives it its copies."""
 
-    def __init__(self) -> None:
-        self.snapshot: Future[tuple[Handover, Reader]] = Future()
-        self.wants_pause = False
-        self.pause: Future[tuple[Handover, list[Any]]] = Future()  # with the attributes for `Views.resume`
+    def __init__(self, node: int) -> None:
+        self.node = node
+        self.wish: str | None = _SNAPSHOT
+        self.copies: SimpleQueue[Any] = SimpleQueue()
         self.has_gone = Event()
+
+    def give(self, copy: object) -> None:
+        """Grant the wish; None turns the guest away."""
+        self.wish = None
+        self.copies.put(copy)
 
 
 class ExactReadmission(Readmission):
@@ -62,72 +69,77 @@ class ExactReadmission(Readmission):
         self._guests: list[_Guest] = []
         super().__init__(*arguments)
 
-    def serve_guests(self) -> None:
-        """Give the nodes that come back what they wait for. Call this between two steps, before `admit`."""
-        for guest in self._guests.copy():
-            if not guest.snapshot.done():
-                guest.snapshot.set_result(self.journal.take_snapshot())
-            elif guest.wants_pause and not guest.pause.done() and self.keeper.confirm():
-                views = self.keeper.views
-                guest.pause.set_result((self.journal.hand_over(), [views.passes, [*views.electorates]]))
-                with self.keeper.awaiting_others():
-                    guest.has_gone.wait()
-                self.keeper.change(Views.begin_epoch)  # or the next pass might end before the news of the guest is here
+    def serve_guests(self, round: int | None) -> None:
+        """Give the nodes that come back what they wait for. The node's ranks call this before they `admit` a round.
+
+        Args:
+            round: the next one; None after the last.
+        """
+        # Once the round is admitted, a new link could only begin with the next one.
+        may_serve = round is not None and self.membership.policy.round < round and not self.membership.is_left_out
+        guests = {guest.node: guest for guest in self._guests.copy()}
+        for guest in guests.values():
+            if may_serve and guest.wish == _SNAPSHOT:
+                guest.give(self.journal.take_snapshot())
+        ready = [node for node, guest in guests.items() if may_serve and guest.wish == _LAST]
+        if (node := int(self.ranks.max(_PAUSE, max(ready, default=-1)))) < 0:
+            return
+        are_there, are_ready = self.ranks.agree(_PAUSE, node in guests, node in ready)
+        if all(are_ready) and not self.ranks.any(_PAUSE, not self.keeper.confirm()):
+            self._pause(guests[node])
+        elif node in ready and not all(are_there):  # another of its ranks has given up
+            guests[node].give(None)
+
+    def _pause(self, guest: _Guest) -> None:
+        views = self.keeper.views
+        guest.give((self.journal.hand_over(), [views.passes, [*views.electorates]]))
+        with self.keeper.awaiting_others():
+            guest.has_gone.wait()
+        self.keeper.change(Views.begin_epoch)  # or the next pass might end before the news of the guest is here
 
     def _serve_state(self, caller: Caller) -> None:
-        guest = _Guest()
+        guest = _Guest(caller.node)
         sealed = SealedStream(caller.ends[0], 2 * self._relinker.timeout_s)
         self._serving.add(sealed)
         self._guests.append(guest)
         try:
             with closing(StateStream(sealed)) as stream:
-                self._serve_guest(guest, stream, lambda: self.membership.policy.find_refusal(caller.node) is None)
+                self._serve_guest(guest, stream)
         finally:
             self._guests.remove(guest)
             self._serving.discard(sealed)
             guest.has_gone.set()
 
-    def _serve_guest(self, guest: _Guest, stream: StateStream, is_welcome: Callable[[], bool]) -> None:
-        def wait_for(future: Future[Any]) -> Any:
-            while True:
-                with self.lock:
-                    if not (is_welcome() and self.keeper.views.has_quorum):
-                        raise BrokenLinkError("turned away")
-                with suppress(TimeoutError):
-                    return future.result(LOOK_S)
-
-        def send_steps() -> None:
-            steps = reader.pop_steps()
-            stream.send(len(steps))
-            for step in steps:
-                stream.send_bytes(step)
-
-        snapshot, reader = wait_for(guest.snapshot)
-        guest.snapshot = _done()  # so that the copy is freed once it is sent
+    def _serve_guest(self, guest: _Guest, stream: StateStream) -> None:
+        snapshot, reader = self._await_copy(guest)
         stream.send_state(snapshot)
         del snapshot
         while stream.receive() == _MORE:
-            send_steps()
-        guest.wants_pause = True
-        state, place = wait_for(guest.pause)
-        send_steps()
+            _send_steps(stream, reader)
+        guest.wish = _LAST
+        state, place = self._await_copy(guest)
+        _send_steps(stream, reader)
         stream.send_state(state)
         stream.send(place)
         stream.receive()
 
+    def _await_copy(self, guest: _Guest) -> Any:
+        while True:
+            with self.lock:
+                is_welcome = self.membership.policy.find_refusal(guest.node) is None and self.keeper.views.has_quorum
+            with suppress(Empty):
+                if not is_welcome or (copy := guest.copies.get(timeout=LOOK_S)) is None:
+                    raise BrokenLinkError("turned away")
+                return copy
+
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:  # noqa: ARG002
-        journal = self.journal
-        with closing(StateStream(self._call_for_state(neighbor))) as stream:
-            snapshot, early_bytes = stream.receive_state(journal.hand_over().tensors)
-            journal.load(snapshot)
-            del snapshot
-            fetch.progressed_at = monotonic()
-            backlog = inf
-            while 1 < (steps := self._replay(stream, _MORE)) < backlog:
-                backlog = steps
-            self._replay(stream, _LAST)
-            state, late_bytes = stream.receive_state(journal.hand_over().tensors)
-            place = stream.receive()
+        with ExitStack() as opened:
+            with self.ranks.fail_together(_RETURN, *FAILURES):
+                stream = opened.enter_context(closing(StateStream(self._call_for_state(neighbor))))
+                early_bytes = self._catch_up(stream, fetch)
+                self._replay(stream, _LAST)
+                state, late_bytes = stream.receive_state(self.journal.hand_over().tensors)
+                place = stream.receive()
             round = state.document["progress"][0]
             if self._link_all_ranks(neighbor, round) != round:  # the neighbor has given up waiting
                 with self.lock:
@@ -142,6 +154,17 @@ class ExactReadmission(Readmission):
         self._notify(event._replace(fields={**event.fields, "paused_bytes": late_bytes}))
         return Return(round, state)
 
+    def _catch_up(self, stream: StateStream, fetch: StateFetch) -> int:
+        """Load a snapshot, and return its bytes, once the replay of later steps no longer gains on the job."""
+        snapshot, nbytes = stream.receive_state(self.journal.hand_over().tensors)
+        self.journal.load(snapshot)
+        del snapshot
+        fetch.progressed_at = monotonic()
+        backlog = inf
+        while 1 < (steps := self._replay(stream, _MORE)) < backlog:
+            backlog = steps
+        return nbytes
+
     def _replay(self, stream: StateStream, request: str) -> int:
         """Ask for the steps that the neighbor has recorded, replay them, and return how many they were."""
         stream.send(request)
@@ -151,7 +174,8 @@ class ExactReadmission(Readmission):
         return len(steps)
 
 
-def _done() -> Future[Any]:
-    future: Future[Any] = Future()
-    future.set_result(None)
-    return future
+def _send_steps(stream: StateStream, reader: Reader) -> None:
+    steps = reader.pop_steps()
+    stream.send(len(steps))
+    for step in steps:
+        stream.send_bytes(step)

@@ -7,24 +7,23 @@ that mean, and the learning rates.
 
 from collections import deque
 from collections.abc import Sequence
+from math import isnan
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
-from torch import Tensor
 
 from decentral.compression.trees.memory import TreeMemory
-from decentral.runtime.handover import OF_EACH_RANK, Handover, to_plain
+from decentral.runtime.handover import OF_EACH_RANK, Handover
 from decentral.runtime.replica.user_optimizer import UserOptimizer
 from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
 from decentral.runtime.survival.node import SurvivingNode
+from decentral.runtime.survival.trees.edits import Means, list_rates, use_rates
 from decentral.runtime.survival.trees.lanes import ReplayLanes, Result
 from decentral.runtime.trees.average import TreeAverage
 from decentral.runtime.trees.buckets import GradientBucket
 from decentral.runtime.trees.place import TreeRank
 from decentral.topology.trees.packing import Packing
-
-_SAMPLES = 4096  # elements of a bucket by which its factor is found
 
 
 class Reader:
@@ -52,8 +51,7 @@ class _Pass(NamedTuple):
 
     trees: TreeAverage
     results: Sequence[Result]
-    means: Sequence[Tensor]  # by bucket; the script changes them
-    samples: Sequence[Tensor]  # of the means, as they were
+    means: Means
 
 
 class Journal:
@@ -87,30 +85,32 @@ class Journal:
         self._readers.add(reader)
         return Handover(state.document, copies), reader
 
-    def see_pass(self, trees: TreeAverage, results: Sequence[Result], means: Sequence[Tensor]) -> None:
+    def see_pass(self, trees: TreeAverage, results: Sequence[Result], means: Means) -> None:
         """Note a pass that has finished while the journal `is_recording`."""
         if trees.place.nodes == 1:  # a node alone has no messages
             self._readers.clear()
         else:
-            self._pass = _Pass(trees, results, means, [_sample(mean).clone() for mean in means])
+            self._pass = _Pass(trees, results, means)
 
     def see_step(self) -> None:
         """Record the step that the optimizer is about to take."""
         last, self._pass = self._pass, None
         if last is None or not self._readers:
             return
-        groups = self._local.example.param_groups
+        if isnan(factor := last.means.find_factor()):
+            self._readers.clear()
+            return
         record = {
             "round": self._node.round,
             "packing": last.trees.place.packing.to_json(),
             "bits": last.trees.meter.bits,
             "masks": last.trees.masks.sizes,
             "results": [torch.cat([*result]) for result in last.results],
-            "factor": _find_factor(torch.cat([*last.samples]), torch.cat([*map(_sample, last.means)])),
+            "factor": factor,
             "has_gradient": [parameter.grad is not None for parameter in self._parameters],
-            "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
+            "rates": list_rates(self._local.example.param_groups),
         }
-        step = write_bytes(*pack(to_plain(record), "step"))
+        step = write_bytes(*pack(record, "step"))
         for reader in [*self._readers]:
             if not reader.add(step):
                 self._readers.discard(reader)
@@ -129,9 +129,8 @@ class Journal:
         for parameter, has_gradient in zip(self._parameters, record["has_gradient"], strict=True):
             parameter.grad = parameter.grad if has_gradient else None
         self._local.begin_round(record["round"])
-        for group, settings in zip(self._local.example.param_groups, record["groups"], strict=True):
-            group.update(settings)
-        self._local.step_plainly(None, None)
+        with use_rates(self._local.example.param_groups, record["rates"]):
+            self._local.step_plainly(None, None)
         for parameter in self._parameters:
             parameter.grad = None
 
@@ -139,7 +138,8 @@ class Journal:
         """Give the parameters their gradients. All else that the stages compute of zeros is dropped."""
         key = record["packing"], record["bits"]
         if key not in self._decoders:
-            trees = TreeAverage(TreeRank(Packing.parse(key[0]), 0), key[1], ReplayLanes(), self._local.model.parameters)
+            lanes = ReplayLanes(self._node.x.device)
+            trees = TreeAverage(TreeRank(Packing.parse(key[0]), 0), key[1], lanes, self._local.model.parameters)
             trees.meter.omit_review()
             trees.bucket_bytes = torch.inf
             self._decoders = {key: trees}
@@ -152,14 +152,4 @@ class Journal:
                 parameter.grad = None
             mean = bucket.join()
             trees.average(mean, index, bucket.parameters, bucket.matrices, TreeMemory())
-            mean.mul_(record["factor"].to(mean.device))
-
-
-def _sample(mean: Tensor) -> Tensor:
-    return mean[:: len(mean) // _SAMPLES + 1]
-
-
-def _find_factor(before: Tensor, after: Tensor) -> Tensor:
-    """Return by what some numbers were multiplied, `()`. The products' rounding cancels in the mean of the ratios."""
-    ratios = after.cpu().double() / before.cpu().double()
-    return ratios[ratios.isfinite()].mean().nan_to_num(1.0).to(before.dtype)
+            mean.mul_(record["factor"])

@@ -1,6 +1,7 @@
 """The lanes of one view. They keep the results that have come down the trees, and can take those of another node."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
@@ -25,9 +26,13 @@ class ViewLanes(ThreadLanes):
     Args:
         place: of this node among the members.
         links: by the place of the neighbor.
+        device: of the gradients. If it is a GPU, they are encoded there, and only messages pass through main memory.
     """
 
-    def __init__(self, place: int, links: Mapping[int, ControlLink], mail: Mail, epoch: int) -> None:
+    def __init__(
+        self, place: int, links: Mapping[int, ControlLink], mail: Mail, epoch: int, device: torch.device
+    ) -> None:
+        self.device = _choose_device(device)
         self._close_mail = partial(mail.close, epoch)
         self._given: dict[str, Tensor] = {}  # by `finish_with`; the wires share it
         wires = [
@@ -60,13 +65,19 @@ class ViewLanes(ThreadLanes):
 
         def keep(result: Result) -> None:
             if name in self._given:
-                fill_(result, self._given[name])
+                _overwrite_(result, self._given[name])
             if not self._keeps_all:
                 before.clear()
                 kept.clear()
             kept.append(result)
 
-        return lambda run: job(lambda stages: run([*_follow_results(stages, keep)]))
+        stream = torch.cuda.current_stream(self.device) if self.device.type == "cuda" else None
+
+        def followed(run: RunStages) -> None:
+            with nullcontext() if stream is None else torch.cuda.stream(stream):  # which has written the gradient
+                job(lambda stages: run([*_follow_results(stages, keep)]))
+
+        return followed
 
     def list_last_results(self) -> dict[str, Result]:
         """Return all that another member can lack of a pass that this node has finished.
@@ -98,7 +109,7 @@ class _Wire:
 
     def send_aside(self, numbers: Tensor) -> Callable[[float], None]:
         if not self.given:
-            self.mail.send(self.link, self.epoch, self.topic, numbers)
+            self.mail.send(self.link, self.epoch, self.topic, numbers.cpu())
         return lambda _: None
 
     def receive_aside(self, numbers: Tensor) -> Callable[[float], None]:
@@ -111,7 +122,8 @@ class _Wire:
         if letter is not None:
             if (found := sum(map(len, letter))) != len(numbers):
                 raise BrokenLinkError(f"it sent {found} bytes; required: {len(numbers)}")
-            torch.cat(letter, out=numbers)
+            for part, piece in zip(numbers.split_with_sizes([*map(len, letter)]), letter, strict=True):
+                part.copy_(piece)
 
 
 class ReplayLanes(Lanes):
@@ -123,18 +135,18 @@ class ReplayLanes(Lanes):
 
     name = "replay"
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device) -> None:
+        self.device = _choose_device(device)
         self.results: Iterator[Tensor] = iter(())
 
     def submit(self, job: Job, result: Tensor) -> Future[Tensor]:
-        run: RunStages = self._run
-        job(run)
+        job(self._run)
         done = Future[Tensor]()
         done.set_result(result)
         return done
 
     def _run(self, stages: Sequence[Stage[Tensor]]) -> None:
-        for stage in _follow_results(stages, lambda result: fill_(result, next(self.results))):
+        for stage in _follow_results(stages, lambda result: _overwrite_(result, next(self.results))):
             stage.compute()
 
 
@@ -145,7 +157,11 @@ def _follow_results(stages: Sequence[Stage[Tensor]], see: Callable[[Result], Non
             yield Stage(partial(see, stage.result))
 
 
-def fill_(result: Result, content: Tensor) -> None:
+def _choose_device(of_gradients: torch.device) -> torch.device:
+    return of_gradients if of_gradients.type == "cuda" else torch.device("cpu")
+
+
+def _overwrite_(result: Result, content: Tensor) -> None:
     """Overwrite the parts of a result by the vector that joins those of another node."""
     for part, values in zip(result, content.split_with_sizes([*map(len, result)]), strict=True):
         part.copy_(values)

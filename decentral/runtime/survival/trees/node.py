@@ -35,17 +35,19 @@ class SurvivingDDPNode(DDPNode, SurvivingNode):
         return cast(ExactReadmission, self._rank.membership.readmission)
 
     def prepare(self) -> bool:
-        neighbors = self._rank.membership
         self.readmission.keeper.check()
-        neighbors.review_links()
-        # Once the round is admitted, a new link could only begin with the next one.
-        if not neighbors.is_left_out and self.readmission.membership.policy.round < self.round < self.last_round:
-            self.readmission.serve_guests()
+        self._rank.membership.review_links()
+        self.readmission.serve_guests(self.round if self.round < self.last_round else None)
         return super().prepare()
 
     def begin(self) -> Computation[Any] | None:
         self.has_lost_gradient = False
         return Node.begin(self)
+
+    def leave_step(self, reason: str) -> None:
+        """Leave the job without taking the step under way, to come back with the others' state."""
+        self.has_lost_gradient = True
+        self._rank.membership.leave(reason, needs_state=True)
 
     def update(self, step_optimizer: Callable[[], None]) -> None:
         if not self.has_lost_gradient:
@@ -53,6 +55,8 @@ class SurvivingDDPNode(DDPNode, SurvivingNode):
             step_optimizer()
 
     def take_over(self, handover: Handover, x: object = None) -> None:  # noqa: ARG002  no model but the job's is of use
+        if self.ranks.size > 1:
+            handover = handover.with_first_ranks_state(self.ranks, self.shared.keys())
         self.restart()
         self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
 
@@ -87,10 +91,11 @@ class SurvivingCommunication(TreeCommunication):
 
     def _follow(self, view: View) -> None:
         self.trees = self.average.trees
+        self.trees.meter.is_silent |= not self._world.ranks.is_first
         self._average_bytes.clear()
         is_new = view.epoch and view.neighbors.keys() != self._members
         self._members = {*view.neighbors}
-        if is_new and self._world.rank == min(view.neighbors):
+        if is_new and self._world.rank == min(view.neighbors) and self._world.ranks.is_first:
             step = self._node.round
             line = f"{len(view.neighbors)} of {self._world.size} nodes average their gradients from step {step} on"
             log_event(logging.INFO, "view", line, members=len(view.neighbors), step=step)
