@@ -2,11 +2,12 @@
 
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from accelerate import DistributedType
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim import Optimizer
@@ -26,8 +27,9 @@ from decentral.integrations.trainers.node_state import (
 from decentral.integrations.trainers.prepared_models import guard_prepared_models
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import read_own_batches, share_generator
+from decentral.integrations.trainers.strategies import refuse_surviving_gossip
 from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
-from decentral.patches.accelerate_state import list_prepared_loaders, list_prepared_models
+from decentral.patches.accelerate_state import list_prepared_loaders, list_prepared_models, use_state
 from decentral.patches.trainer_methods import run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 from decentral.runtime.replica.joint_model import find_owners, join_models
@@ -45,6 +47,9 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
     - `log` adds `decentral.stats`.
     - Ranks agree on a loader's shuffles when they prepare it, instead of at the start of each epoch.
 
+    `survive` needs `tree-allreduce` and a loop of `optimizer.steps` or `optimizer.epoch`. The first living node then
+    saves, and `wait_for_everyone` waits for the living nodes.
+
     Args:
         accelerator: an `Accelerator` that has not prepared a model yet.
         ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does, or hold shards if
@@ -52,8 +57,8 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
         arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Raises:
-        ConfigError: if the accelerator does not see the job's other ranks, its settings make the ranks depend on each
-            other, or the job uses `survive`.
+        ConfigError: if the accelerator does not see the job's other ranks, or its settings make the ranks depend on
+            each other.
 
     Example:
         >>> from accelerate import Accelerator
@@ -61,10 +66,6 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
         >>> model, optimizer = accelerator.prepare(model, optimizer)
     """
     job.ensure_init(ranks_per_node)
-    job.get_session().failures.rule_out_survival(
-        "accelerate cannot be combined with `survive`: its loaders and checkpoints wait for every rank; use "
-        "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
-    )
     if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "MEGATRON_LM"):
         raise ConfigError(
             f"found an accelerator with {kind}, which shards one model over all ranks; remove that setting"
@@ -104,6 +105,14 @@ class _Gossip:
         run_within(accelerator, "save_state", self._merge)
         run_within(accelerator, "load_state", self._load_nodes)
         wrap_method(accelerator, "load_state", self._load_state)
+        if job.survives():
+            accelerator.wait_for_everyone = self._wait_for_living
+            for name in ("save_state", "save_model"):
+                run_within(accelerator, name, _save_on_first_living)
+
+    def _wait_for_living(self) -> None:
+        for model, _name in self._list_models()[:1]:
+            api.list_wrapped(model)[0].is_called_by_all("accelerator.wait_for_everyone")
 
     def _prepare(self, prepare: Any, *given: Any, **options: Any) -> Any:
         """Wrap the optimizers among the arguments of `accelerator.prepare`, which then prepares all as usual."""
@@ -117,7 +126,7 @@ class _Gossip:
             optimizer = self._wrap(optimizer, list_prepared_models(self._accelerator))
         prepared = prepare(optimizer, *positional, **named)
         wrapped = next(nested for nested in list_nested_optimizers(optimizer) if isinstance(nested, GossipOptimizer))
-        vars(prepared).update(steps=wrapped.steps, epoch=wrapped.epoch, batches=wrapped.batches)
+        vars(prepared).update({name: getattr(wrapped, name) for name in ("steps", "epoch", "batches", "microbatches")})
         return prepared
 
     def _prepare_loader(self, prepare: Any, *positional: Any, **named: Any) -> Any:
@@ -136,6 +145,9 @@ class _Gossip:
                 owner.to(self._accelerator.device)
         model = join_models(owners)
         wrapped_optimizer = api.wrap(model, optimizer, **self._arguments)[1]
+        refuse_surviving_gossip(model, "accelerate")
+        if job.survives() and self._accelerator.scaler is not None:
+            wrapped_optimizer.register_state(scaler=self._accelerator.scaler)
         shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
         if shared_kinds and any(wrapped.replica.has_own_pace for wrapped in api.list_wrapped(model)):
             warnings.warn(
@@ -207,6 +219,11 @@ class _Gossip:
             yield
         for model, name in self._list_models():
             load_node_state(model, read_node_state(self._folder / name), self._folder)
+
+
+def _save_on_first_living(*_: Any, **__: Any) -> AbstractContextManager[None]:
+    index = 0 if job.should_save() else max(job.get_session().world.job.rank, 1)
+    return use_state(distributed_type=DistributedType.NO, process_index=index)
 
 
 def _load_weights(model: nn.Module, folder: Path, ending: str) -> None:

@@ -13,7 +13,7 @@ except ModuleNotFoundError:
     from lightning_fabric.strategies import DDPStrategy
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
 from decentral.integrations.trainers.merged_model import copy_merged_state, use_merged
 from decentral.integrations.trainers.node_state import dump_node_state, load_node_state
 from decentral.integrations.trainers.prepared_models import PreparedModels
@@ -49,6 +49,10 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def setup_environment(self) -> None:
         self._set_world_ranks()
         join_job(self, self._ranks_per_node)
+        job.get_session().failures.rule_out_survival(
+            "found Fabric with `survive`, but its checkpoints wait for every rank; use Lightning's Trainer, "
+            "or decentral.wrap with a loop of `optimizer.steps`"
+        )
         super().setup_environment()
 
     def setup_module(self, module: nn.Module) -> nn.Module:

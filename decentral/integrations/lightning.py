@@ -6,9 +6,9 @@ nodes' models. A checkpoint holds the merged model, and each rank saves its own 
 
 import os
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch.optim import Optimizer
 
@@ -20,7 +20,8 @@ except ModuleNotFoundError:
     from pytorch_lightning.strategies import DDPStrategy
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
+from decentral.integrations.trainers.lightning_progress import TrainerProgress
 from decentral.integrations.trainers.merged_model import copy_merged_state, hold_merged, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import (
     NodeState,
@@ -28,8 +29,15 @@ from decentral.integrations.trainers.node_state import (
     keep_saved_plan,
     load_node_state,
 )
-from decentral.integrations.trainers.strategies import allow_unscaling, join_job, name_node_file
+from decentral.integrations.trainers.strategies import (
+    allow_unscaling,
+    join_job,
+    name_node_file,
+    refuse_surviving_gossip,
+)
 from decentral.runtime.launch.nodes.counting import RanksPerNode
+
+_EVALUATING = "sanity_check", "validate", "test"
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]
@@ -38,6 +46,9 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     Launch the script as usual, for example with torchrun. The Trainer validates and saves the averaged model, and holds
     that model when training ends. Each node also writes its own state next to a checkpoint, and the loggers receive
     `decentral.stats`.
+
+    With `survive`, which needs `tree-allreduce` here, no hook waits for all ranks: each validates on all samples, and
+    `sync_dist` changes nothing.
 
     Args:
         ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does.
@@ -58,11 +69,35 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         self._logged_step = 0
         self._saved: NodeState | None = None  # this rank's part of a loaded checkpoint, until the optimizers load
         self._loaded_path = ""
+        self._survives = False
+        self._progress: TrainerProgress | None = None
 
     def setup_environment(self) -> None:
         self.set_world_ranks()
         join_job(self, self._ranks_per_node)
+        self._survives = job.survives()
         super().setup_environment()
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        is_alone = self._survives and self.lightning_module.trainer.state.stage in _EVALUATING
+        return {"num_replicas": 1, "rank": 0} if is_alone else dict(super().distributed_sampler_kwargs)
+
+    def barrier(self, *positional: Any, **named: Any) -> None:
+        if not self._survives:
+            super().barrier(*positional, **named)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        return obj if self._survives else super().broadcast(obj, src)
+
+    def reduce(self, tensor: Any, *positional: Any, **named: Any) -> Any:
+        return tensor if self._survives else super().reduce(tensor, *positional, **named)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        return decision if self._survives else bool(super().reduce_boolean_decision(decision, all))
+
+    def block_backward_sync(self) -> AbstractContextManager[None]:
+        return cast(AbstractContextManager[None], self.model.no_sync()) if self._survives else nullcontext()
 
     def configure_ddp(self) -> None:
         """Leave the model unchanged; `setup_optimizers` wraps it."""
@@ -81,8 +116,17 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
             ]
         for optimizer in self.optimizers:
             allow_unscaling(optimizer, self.precision_plugin)
+        refuse_surviving_gossip(self.model, "Lightning")
+        if self._survives:
+            self._progress = TrainerProgress(trainer, api.list_wrapped(self.model)[0])
+
+    def on_train_start(self) -> None:
+        if self._progress is not None:
+            self._progress.begin_training()
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
+        if self._progress is not None:
+            self._progress.begin_batch()
         trainer = self.lightning_module.trainer
         step = trainer.global_step
         period = trainer.log_every_n_steps
@@ -117,11 +161,13 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         if "optimizer_states" in checkpoint:
             node_state = dump_node_state(self.lightning_module, checkpoint["global_step"])
             self.checkpoint_io.save_checkpoint(node_state, name_node_file(filepath), storage_options=storage_options)
-        super().save_checkpoint(checkpoint, filepath, storage_options)
+        if job.should_save():
+            self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         self.checkpoint_io.remove_checkpoint(name_node_file(filepath))
-        super().remove_checkpoint(filepath)
+        if job.should_save():
+            self.checkpoint_io.remove_checkpoint(filepath)
 
     def load_checkpoint(self, checkpoint_path: Any, *positional: Any, **named: Any) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *positional, **named)

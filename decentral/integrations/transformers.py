@@ -177,6 +177,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             with keep_saved_plan(self._arguments, self._saved) as arguments:
                 trainer.optimizer = api.wrap(trainer.model, trainer.optimizer, **arguments)[1]
             self._has_wrapped = True
+            if self._survives and trainer.accelerator.scaler is not None:
+                trainer.optimizer.register_state(scaler=trainer.accelerator.scaler)
 
     @contextmanager
     def _resume(self, checkpoint: str | None) -> Iterator[None]:

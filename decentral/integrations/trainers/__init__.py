@@ -5,6 +5,7 @@ node_state.py      each node's own file in a trainer's checkpoint
 prepared_models.py models that accelerate has prepared, and that ranks would train alone
 shuffles.py        batches for each rank, without meeting the other ranks
 strategies.py      what the two strategies for Lightning share
+lightning_progress.py  where a restarted rank of Lightning goes on
 sharding.py        FSDP2 within a node
 whole_states.py    state dicts with whole tensors for a model with shards
 job_steps.py       the Trainer of transformers, where ranks have their own pace or may die

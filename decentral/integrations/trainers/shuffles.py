@@ -5,6 +5,7 @@ All ranks get the same shuffle in each epoch. Each rank takes its share of it, o
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import count
 from typing import Any
 
 import torch
@@ -13,10 +14,12 @@ from accelerate.utils import synchronize_rng_states
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop import job
 from decentral.integrations.loop.data.sampler import EpochSampler
 from decentral.patches.trainer_methods import wrap_method
 from decentral.seeding import derive_seed
 
+_LOADER_NUMBERS = count()
 _LOADER_OPTIONS = (
     *("collate_fn", "num_workers", "pin_memory", "worker_init_fn"),
     *("persistent_workers", "prefetch_factor", "multiprocessing_context", "timeout"),
@@ -38,7 +41,11 @@ def share_generator(loader: Any) -> Any:
     if "generator" not in (getattr(loader, "rng_types", None) or ()):
         return loader
     generator = loader.synchronized_generator
-    synchronize_rng_states(["generator"], generator)
+    if job.survives():  # the store has it for a rank that is started again
+        key = f"seed of loader {next(_LOADER_NUMBERS)}"
+        generator.manual_seed(job.get_session().world.job.decide(key, generator.initial_seed()))
+    else:
+        synchronize_rng_states(["generator"], generator)
     loader.rng_types = [kind for kind in loader.rng_types if kind != "generator"]
     # Not the loader advances the seed: `skip_first_batches` builds another loader around the same sampler and data set.
     if isinstance(loader.dataset, IterableDataset):

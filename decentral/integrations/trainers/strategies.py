@@ -1,28 +1,34 @@
-"""What the strategies for Lightning's Trainer and for its Fabric have in common."""
+"""What the strategies for Lightning's Trainer and for its Fabric have in common, in part with accelerate."""
 
 import os
 from functools import partial
 from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 
-from decentral.integrations.loop import job
+from decentral.integrations.loop import api, job
 from decentral.integrations.trainers.node_state import name_rank_suffix
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 from decentral.runtime.launch.process_settings import use_environment
 
 
 def join_job(strategy: Any, ranks_per_node: RanksPerNode | None) -> None:
-    """Call `decentral.init` for a strategy that knows its rank; raise ConfigError if the job has `survive`."""
+    """Call `decentral.init` for a strategy that knows its rank."""
     # Without another launcher, Lightning starts the ranks itself, and leaves out these variables.
     local_size = os.environ.get("LOCAL_WORLD_SIZE", str(strategy.num_processes))
     variables = {"RANK": str(strategy.global_rank), "LOCAL_WORLD_SIZE": local_size}
     with use_environment(variables if "MASTER_ADDR" in os.environ else {}):
         job.ensure_init(ranks_per_node)
-    job.get_session().failures.rule_out_survival(
-        "Lightning cannot be combined with `survive`: its loops and callbacks wait for every rank; use "
-        "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
-    )
+
+
+def refuse_surviving_gossip(model: nn.Module, framework: str) -> None:
+    """Raise ConfigError if a job with `survive` has wrapped a model with another method than `tree-allreduce`."""
+    if not all(wrapped.replica.has_one_model for wrapped in api.list_wrapped(model)):
+        job.get_session().failures.rule_out_survival(
+            f"found {framework} with `survive` and a method whose nodes have different models; use tree-allreduce, or "
+            "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
+        )
 
 
 def name_node_file(checkpoint: object) -> str:

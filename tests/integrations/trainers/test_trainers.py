@@ -97,7 +97,10 @@ trainer.save_model("final")
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "restarts", "nodes", "ranks"),
-    [("streaming", 0, 3, 1), ("streaming", 1, 3, 1), ("dsgd", 1, 3, 1), ("streaming", 0, 2, 2), ("streaming", 1, 2, 2)],
+    [
+        *[("streaming", 0, 3, 1), ("streaming", 1, 3, 1), ("dsgd", 1, 3, 1), ("tree-allreduce", 1, 3, 1)],
+        *[("streaming", 0, 2, 2), ("streaming", 1, 2, 2), ("tree-allreduce", 1, 2, 2)],
+    ],
 )
 @pytest.mark.usefixtures("imported_trainers")
 def test_the_trainer_outlives_its_first_rank(
@@ -191,22 +194,30 @@ def test_lightning_fits_twice_with_variables_that_are_set_by_hand(tmp_path: Path
     assert code == 0, log
 
 
-REFUSED = {
-    "lightning": "import lightning; from decentral.integrations.lightning import GossipStrategy; "
-    "lightning.Trainer(strategy=GossipStrategy(), devices=1).strategy.setup_environment()",
-    "accelerate": "from accelerate import Accelerator; from decentral.integrations.accelerate import wrap_accelerator; "
-    "wrap_accelerator(Accelerator(cpu=True))",
-}
+@pytest.mark.long
+@pytest.mark.parametrize("package", ["lightning", "accelerate"])
+def test_trees_outlive_the_first_rank_in(package: str, tmp_path: Path) -> None:
+    pytest.importorskip(package)
+    supervise = sys.executable, *SUPERVISE, "--nproc", 3, "--restarts", 1
+    code, log = run(tmp_path, *supervise, Path(__file__).with_name("surviving_loops.py"), package, "tree-allreduce")
+    assert code == 0, log
+    first, *others = (torch.load(tmp_path / f"result-{rank}") for rank in range(3))
+    assert first["began"] > 10
+    for other in others:
+        assert other["began"] == 0
+        assert torch.equal(other["weights"], first["weights"])
+        assert (other["steps"], other["rate"]) == (first["steps"], first["rate"])
+    assert first["loss"] < 0.05
+    assert (tmp_path / "without-0").exists()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("package", REFUSED)
-def test_a_trainer_that_needs_every_rank_says_so(package: str, tmp_path: Path) -> None:
-    pytest.importorskip(package)
-    script = f"import decentral; decentral.init({{'survive': True}}); {REFUSED[package]}"
-    code, log = run(tmp_path, sys.executable, "-c", script)
+@pytest.mark.parametrize("package", ["lightning", "accelerate", "fabric"])
+def test_a_trainer_that_needs_every_rank_for_gossip_says_so(package: str, tmp_path: Path) -> None:
+    pytest.importorskip("lightning" if package == "fabric" else package)
+    code, log = run(tmp_path, *TORCHRUN, Path(__file__).with_name("surviving_loops.py"), package, "dsgd")
     assert code
-    assert "cannot be combined with `survive`: its" in log.splitlines()[-1]
+    assert f"{package} with `survive`" in log.lower()
 
 
 @pytest.mark.long
