@@ -57,13 +57,13 @@ def run_benchmark(
 
 
 def _check_plain_nodes(experiment: "Experiment", verb: str) -> None:
-    """Raise ConfigError unless all methods train on all nodes, each of one rank, and without `survive`."""
+    """Raise ConfigError unless all methods train on all nodes, each of one rank, and with `survive` only if it may."""
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.preparation.node_ranks import refuse_several_ranks
 
-    if experiment.transport.survive:
+    if experiment.transport.survive and verb not in ("bench cluster", "bench large"):
         at = (*experiment.transport.path, "survive")
-        raise ConfigError(f"`survive` is for train and speedup, not for {verb}; remove it", at)
+        raise ConfigError(f"found `survive` with {verb}; remove it, or use bench cluster or bench large", at)
     refuse_several_ranks(experiment, verb)
     if sized := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
         raise ConfigError(f"found `nodes` in {sized[0]}, but all processes train in {verb}; remove it")

@@ -127,6 +127,16 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
     return [replace(method, label=label) for method, label in zip(resolved, _build_labels(resolved), strict=True)]
 
 
+def has_survival(experiment: Experiment, method: ResolvedMethod) -> bool:
+    """Whether a method runs with the experiment's `survive`. A baseline that cannot have it goes without."""
+    if not (method.baseline and isinstance(method.algorithm, MethodSection)):
+        return experiment.transport.survive
+    kind = method.algorithm.method
+    return (
+        experiment.transport.survive and kind.survives and (experiment.ranks_per_node == 1 or not kind.uses_torch_ddp)
+    )
+
+
 def _resolve_participation(entry: Method, experiment: Experiment, is_baseline: bool) -> Participation | None:
     has_all = is_baseline and (entry.algorithm or experiment.algorithm).name in ("allreduce", "ddp", "tree-allreduce")
     section = entry.participation or (None if has_all else experiment.participation)

@@ -218,7 +218,7 @@ class TreeState:
         if world is not None and world.transport.survive:
             raise ConfigError(
                 "found a TreeState in a job with `survive`, but DDP and its hook need every rank; remove `survive`, or "
-                'replace DDP by decentral.wrap(model, optimizer, algorithm="streaming")'
+                'replace DDP by decentral.wrap(model, optimizer, algorithm="tree-allreduce")'
             )
         if self._needs_group and self.process_group is None:
             raise ConfigError(

@@ -2,10 +2,10 @@
 
 A custom all-reduce gets a flat buffer. It is told neither the parameters whose gradients are in it, which are only
 those that the backward pass has reached, nor their padded shapes. So this module reads them from its caller's frame.
-Nor does a module say publicly which parameters it shards, and over which process groups, or
-let a caller end HSDP's all-reduce for good: `set_requires_all_reduce(False)` withholds the gradients too.
+Nor does a module say publicly which parameters it shards, and over which process groups, or let a caller end HSDP's
+all-reduce for good: `set_requires_all_reduce(False)` withholds the gradients too.
 
-Needed by: tests/integrations/test_hsdp_hook.py
+Needed by: tests/integrations/test_hsdp_hook.py, tests/integrations/loop/model/test_sharded.py
 Upstream: no report is known. It needs an all-reduce that is given the parameters of its buffer.
 """
 
@@ -59,9 +59,9 @@ def separate_replicas(module: nn.Module) -> list[Callable[[], None]]:
 
     undo: list[Callable[[], None]] = []
     state = require_attribute(module, "_get_fsdp_state", _PURPOSE)()
-    for group in getattr(state, "_fsdp_param_groups", None) or filter(
-        None, [getattr(state, "_fsdp_param_group", None)]
-    ):
+    has_several = hasattr(state, "_fsdp_param_groups")  # older releases of torch have one group at most
+    groups = state._fsdp_param_groups if has_several else [require_attribute(state, "_fsdp_param_group", _PURPOSE)]
+    for group in filter(None, groups):
         if isinstance(both := require_attribute(group, "mesh_info", _PURPOSE), HSDPMeshInfo):
             within = FSDPMeshInfo(both.mesh, both.shard_mesh_dim)
             for name in ("mesh_info", "post_forward_mesh_info"):

@@ -79,6 +79,15 @@ def test_chosen_rows_have_their_shares_of_a_plain_loop(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("command", [TINY_CLUSTER, ("bench", "large", "--parameters", "1e5", "--steps", "8")])
+def test_survive_is_timed_beside_a_baseline_that_cannot_have_it(command: tuple[str, ...], tmp_path: Path) -> None:
+    settings = ("transport.survive=true", "algorithm=tree-allreduce", "compare=[]", "baselines=[{algorithm: ddp}]")
+    result = Result(*finished(tmp_path, *command, *(f"--set={setting}" for setting in settings), "--json"))
+    assert result.code == 0, result.complaints
+    assert {row["name"].split()[0] for row in result.json["methods"] if row["step_s"]} >= {"tree-allreduce", "ddp"}
+
+
+@pytest.mark.long
 def test_all_shipped_rows_take_turns_in_rotated_order(tmp_path: Path) -> None:
     result = Result(*finished(tmp_path, *TINY_CLUSTER, "--repetitions", "2", "--step-jitter", "0.1", "--json"))
     assert result.code == 0, result.complaints

@@ -93,7 +93,7 @@ for step in optimizer.steps(6):
     ("method", "is_advised"), [("ddp", False), pytest.param("tree-allreduce", True, marks=pytest.mark.long)]
 )
 def test_supervise_advises_survive_only_where_it_works(method: str, is_advised: bool, tmp_path: Path) -> None:
-    """After a kill under a method that needs all nodes, it advised `survive`, and with that, `wrap` advised to remove it."""
+    """Under a method that needs all nodes, `wrap` would advise to remove `survive` again."""
     code, log = run_script(tmp_path, "supervise", KILLED.format(transport="", method=method))
     assert code == 4
     assert ('decentral.init({"survive": True})' in log) == is_advised, log

@@ -44,6 +44,18 @@ def test_train_in_a_lab_gives_the_models_of_simulate_and_says_the_link(tmp_path:
     assert document["command"] == "decentral train tiny.yaml -s nodes=2 --netlab 2 --rate 50mbit --latency 1ms"
 
 
+@pytest.mark.long
+def test_a_lab_takes_survive(tmp_path: Path) -> None:
+    (tmp_path / "tiny.yaml").write_text(TINY)
+    settings = ["-s", "nodes=2", "-s", "algorithm=tree-allreduce", "-s", "transport.survive=true"]
+    command = [sys.executable, "-m", "decentral", "train", "tiny.yaml", *settings, "--netlab", "2", "--out", "run"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, env=environment())
+    assert done.returncode == 0, done.stderr
+    first, second = (file.read_bytes() for file in (tmp_path / "run" / "models").glob("node-*"))
+    assert first == second
+    assert json.loads((tmp_path / "run" / "comparison.json").read_text())["network"]["hosts"] == 2
+
+
 @pytest.mark.parametrize(("how", "code"), [("interrupt", 130), ("kill a rank", 4)])
 def test_a_job_in_a_lab_ends_with_the_same_exit_codes(tmp_path: Path, how: str, code: int) -> None:
     (tmp_path / "tiny.yaml").write_text(TINY)

@@ -139,7 +139,7 @@ def bench_cluster(
     """
     world = replace(world, on_linked=None)
     expect_timing()
-    timer = _LoopTimer(world, loop.steps)
+    timer = _LoopTimer(world, experiment, loop.steps)
     turns: dict[str, Callable[[SleepingLayers], float]] = {
         PLAIN: timer.time_plain,
         TREE_HOOK: timer.time_tree_hook,
@@ -188,8 +188,9 @@ def _fit_buckets(options: Any, model: SleepingLayers) -> Any:
 class _LoopTimer:
     """Runs this rank's turns. Each `time_` method trains a new model, and returns its seconds per minibatch."""
 
-    def __init__(self, world: World, steps: int) -> None:
+    def __init__(self, world: World, experiment: Experiment, steps: int) -> None:
         self._world = world
+        self._experiment = experiment
         self._device = world.compute_device
         self._steps = steps
         self._epochs = count(1)
@@ -203,7 +204,7 @@ class _LoopTimer:
         topology = to_arguments(method.topology)
         untimed = _UNTIMED_STEPS.get(method.algorithm.name, _UNTIMED_EXCHANGES)
         every = getattr(method.algorithm, "every", 1)
-        with open_session(self._world, self._epochs, method) as session:
+        with open_session(self._world, self._epochs, self._experiment, method) as session:
             _, optimizer = session.wrap(model, build_sgd(model.parameters()), algorithm=algorithm, topology=topology)
             return self._time_steps(lambda _: self._take_step(model, optimizer), every, untimed)
 

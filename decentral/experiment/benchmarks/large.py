@@ -6,7 +6,7 @@ methods: `ddp` by torch's DistributedDataParallel, and all others by `wrap`.
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
@@ -24,6 +24,7 @@ from decentral.experiment.benchmarks.own_loop import open_session, to_arguments
 from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
 from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.run import experiment_digest
+from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 
@@ -70,7 +71,8 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
     subjects: dict[str, Callable[[SleepingModel], StepCost]] = {PLAIN: _run_plain}
     for method in resolve_methods(experiment):
         is_ddp = method.algorithm.name == "ddp"
-        run = partial(_run_ddp, world, epochs) if is_ddp else partial(_run_wrapped, world, epochs, method)
+        opening = partial(open_session, world, epochs, experiment, method)
+        run = partial(_run_ddp, world, epochs) if is_ddp else partial(_run_wrapped, opening, method)
         subjects[method.label] = partial(run, loop.steps)
     with closing(build_driver(world, None, experiment_digest(experiment), next(epochs))) as driver:
 
@@ -149,9 +151,9 @@ def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingMod
 
 
 def _run_wrapped(
-    world: World, epochs: "count[int]", method: ResolvedMethod, steps: int, model: SleepingModel
+    opening: Callable[[], AbstractContextManager[Session]], method: ResolvedMethod, steps: int, model: SleepingModel
 ) -> StepCost:
-    with open_session(world, epochs, method) as session:
+    with opening() as session:
         algorithm = to_arguments(method.algorithm)
         topology = to_arguments(method.topology)
         _, optimizer = session.wrap(model, model.build_optimizer(), algorithm=algorithm, topology=topology)

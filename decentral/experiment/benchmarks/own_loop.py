@@ -8,10 +8,12 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from decentral.config import Experiment
 from decentral.config.options import MethodSection
-from decentral.config.resolved_methods import ResolvedMethod
+from decentral.config.resolved_methods import ResolvedMethod, has_survival
 from decentral.config.section import Section
 from decentral.experiment.benchmarks.baselines import Step
+from decentral.experiment.comparison.run_worlds import add_survival
 from decentral.experiment.loops.ddp import ddp_group
 from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.integrations.loop.session import Session
@@ -73,9 +75,14 @@ def to_arguments(section: Section) -> dict[str, Any]:
 
 
 @contextmanager
-def open_session(world: World, epochs: Iterator[int], method: ResolvedMethod) -> Iterator[Session]:
+def open_session(
+    world: World, epochs: Iterator[int], experiment: Experiment, method: ResolvedMethod
+) -> Iterator[Session]:
     """Yield a session in which to wrap a method, with torch's default process group if the method runs by DDP."""
     uses_ddp = isinstance(method.algorithm, MethodSection) and method.algorithm.method.uses_torch_ddp
+    if has_survival(experiment, method):
+        world = add_survival(world.separate(f"session/{next(epochs)}"))
+        uses_ddp = False
     with ddp_group(world, next(epochs), has_averager=False) if uses_ddp else nullcontext():
         with closing(Session(world, epochs)) as session:
             yield session

@@ -57,9 +57,12 @@ def _build_job(world: World, prepared: PreparedRun, epoch: int) -> World:
         alone = Transport(timeout_s=given.timeout_s, connect_timeout_s=given.connect_timeout_s)
         transport = alone.model_copy(update={"interface": given.interface})
         return replace(job, size=world.ranks.size, transport=transport, mpi_context=None, pacer=None)
-    if prepared.survives:
-        return replace(job, transport=given.model_copy(update={"survive": True}), mpi_context=None, backend=None)
-    return job
+    return add_survival(job) if prepared.survives else job
+
+
+def add_survival(job: World) -> World:
+    """Return a world of `World.separate` with `survive`."""
+    return replace(job, transport=job.transport.model_copy(update={"survive": True}), mpi_context=None, backend=None)
 
 
 def _run_as_node(world: World, run: Callable[[World], TrainedModules]) -> TrainedModules:

@@ -61,14 +61,21 @@ class NetworkLab:
             error_lines = dry_run.stderr.strip().splitlines()
             raise error_class(error_lines[-1].removeprefix("netlab: ") if error_lines else "no lab")
 
-    def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> "JobOutcome":
-        """Create the lab, run `python -m decentral ARGUMENTS` as one rank per host, and wait for the ranks to end."""
+    def start(
+        self, arguments: Sequence[str], environment: Mapping[str, str], *, survives: bool = False
+    ) -> "JobOutcome":
+        """Create the lab, run `python -m decentral ARGUMENTS` as one rank per host, and wait for the ranks to end.
+
+        Args:
+            survives: whether the job goes on without a host that fails. It then succeeds if any host does.
+        """
         from decentral.runtime.launch.launchers.torchrun import JobOutcome, RankOutcome, combine_outcomes
 
         with TemporaryDirectory(prefix="decentral-") as folder:
             report = Path(folder) / "report.json"
             error_file = f"TORCHELASTIC_ERROR_FILE={folder}/{{host}}.json"
-            options = ["--prefix", "none", "--end-together", "--report", str(report), "--env", error_file]
+            options = ["--prefix", "none", "--report", str(report), "--env", error_file]
+            options += [] if survives else ["--end-together"]
             program = [sys.executable, "-m", "decentral", *arguments]
             code = _run_lab([*self._command(), *options, "--", *program], environment)
             if report.exists():
@@ -76,7 +83,8 @@ class NetworkLab:
                     row["host"]: RankOutcome(row["code"], row["ended_s"], Path(folder) / f"{row['host']}.json")
                     for row in json.loads(report.read_text())
                 }
-                return combine_outcomes(ranks)
+                has_result = survives and not all(rank.code for rank in ranks.values())
+                return JobOutcome(0) if has_result else combine_outcomes(ranks)
         if code == INTERRUPTED:
             return JobOutcome(code, "interrupted", is_reported=False)
         if code > 128:  # as in a shell: 128 plus the number of the signal

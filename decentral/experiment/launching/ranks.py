@@ -122,11 +122,6 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     check_tls()
     read_secret()
     if lab is not None:
-        if experiment.transport.survive:
-            raise ConfigError(
-                "found `survive` with --netlab, which stops all ranks when one fails; omit one of the two",
-                (*experiment.transport.path, "survive"),
-            )
         if nproc is not None:
             raise ConfigError(
                 "--nproc starts processes on this machine and --netlab on the hosts of a network lab; give only one "
@@ -236,6 +231,19 @@ def launch_job(invocation: Invocation, experiment: Experiment, folder: Path, lab
     with provide_secret():
         outcome = start(invocation.list_arguments(folder), build_rank_variables(experiment))
     raise_on_failure(outcome, invocation, folder)
+
+
+def launch_supervisors(invocation: Invocation, experiment: Experiment, folder: Path, lab: NetworkLab) -> None:
+    """Run a command with `survive` on each host of a lab, as a user would by hand. Its first host prints the results.
+
+    Raises:
+        JobFailedError: the job failed.
+    """
+    with provide_secret():
+        variables = {"OMP_NUM_THREADS": str(experiment.threads)}
+        outcome = lab.start(invocation.list_arguments(folder), variables, survives=True)
+    if outcome.code:
+        raise JobFailedError(outcome.reason, outcome.code, outcome.is_reported)
 
 
 def build_rank_variables(experiment: Experiment) -> dict[str, str]:

@@ -123,7 +123,7 @@ class _TrainingJob:
     continues: bool
     nproc: int | None
 
-    def start_ranks(self, lab: NetworkLab | None) -> Path:
+    def start_ranks(self, lab: NetworkLab | None) -> Path | None:
         """Check the job, start all of its ranks, wait for them, and return the run folder."""
         resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
         resumed = resume_point.run_folder if resume_point else None
@@ -144,9 +144,12 @@ class _TrainingJob:
             resuming.clear_begun_run(self.out, self.continues)
         folder = resumed or create_run_folder(self.out, experiment.name)
         options = [*(resume_point.options if resume_point else ()), *self.invocation.more]
+        invocation = replace(self.invocation, more=options)
+        if lab is not None and experiment.transport.survive:  # whose first host takes the folder over
+            ranks.launch_supervisors(invocation, experiment, folder, lab)
+            return None
         with lock_run_folder(folder):
             write_consensus_steps(steps, folder)
-            invocation = replace(self.invocation, more=options)
             if not experiment.transport.survive:
                 ranks.launch_job(invocation, experiment, folder, lab)
                 return folder

@@ -55,6 +55,7 @@ def check_node_ranks(experiment: Experiment, algorithm: Algorithm, name: str, ta
         check_method_takes_shares(algorithm)
     needs_one_rank = {
         name: algorithm.needs_samples or algorithm.has_server,
+        f"{name} with `survive`": algorithm.uses_torch_ddp and experiment.transport.survive,
         "adaptive_batch": task.batch_policy is not None,
         "sparsity": task.sparsity is not None,
         "a list of models": bool(task.groups),

@@ -19,8 +19,8 @@ from torch import Tensor
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
-from decentral.config import Experiment, MethodSection, OwnCode, Transport
-from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
+from decentral.config import Experiment, OwnCode, Transport
+from decentral.config.resolved_methods import ResolvedMethod, has_survival, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.loops.loop import TrainingSchedule
@@ -366,7 +366,7 @@ def _plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int
     """Build and check the parts of a run that need neither data nor a model."""
     if method.nodes is not None:
         experiment = keep_first_nodes(experiment, method.nodes)
-    if method.baseline and isinstance(method.algorithm, MethodSection) and not method.algorithm.method.survives:
+    if method.baseline and not has_survival(experiment, method):
         experiment = experiment.without_survival()
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)

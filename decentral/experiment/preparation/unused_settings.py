@@ -101,7 +101,11 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     sections = _list_algorithms(experiment, compared)
     names = {section.name for section in sections}
     shipped = [section for section in sections if isinstance(section, MethodSection)]
-    pausing = {section.name for section in shipped if section.is_asynchronous or section.method.passes_tokens}
+    pausing = {
+        section.name
+        for section in shipped
+        if section.is_asynchronous or section.method.passes_tokens or section.method.sums_along_trees
+    }
     if pausing:
         yield (
             f"in simulated runs of {', '.join(sorted(pausing))}, nodes do not evict a neighbor that crashes: messages "

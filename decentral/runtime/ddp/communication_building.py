@@ -1,12 +1,14 @@
-"""Chooses how torch's DDP averages the gradients of a method, for experiments and `wrap`."""
+"""Chooses what averages the gradients of `ddp` and `tree-allreduce`, for experiments and `wrap`."""
 
 from typing import Any
 
 import torch
 
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import Layout
+from decentral.interface.peer import Layout, Peer
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_node import DDPNode
+from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World
 
 
@@ -36,3 +38,12 @@ def build_communication(
     from decentral.runtime.ddp.tree_communication import TreeCommunication
 
     return TreeCommunication(method, layout, dtype, world, run, is_sharded=is_sharded)
+
+
+def choose_node_class(driver: Driver, peer: Peer) -> type[DDPNode]:
+    """Return the class of the node that the result of `build_communication` connects."""
+    if peer.node not in driver.lost_neighbors:
+        return DDPNode
+    from decentral.runtime.survival.trees.node import SurvivingDDPNode
+
+    return SurvivingDDPNode

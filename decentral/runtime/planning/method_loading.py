@@ -98,7 +98,7 @@ def check_survival(algorithm: Algorithm, transport: config.Transport, nodes: int
     if not transport.survive:
         return
     at = (*transport.path, "survive")
-    remedy = "remove `survive`, or use a method such as streaming or dsgd"
+    remedy = "remove `survive`, or use a method such as tree-allreduce, streaming or dsgd"
     check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), algorithm.to_part(name))
     check_surviving_transport(transport)
     if transport.heal:

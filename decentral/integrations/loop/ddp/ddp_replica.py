@@ -11,6 +11,7 @@ from torch import Tensor
 from decentral.interface.absence import NO_LOSS
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
+from decentral.runtime.ddp.communication_building import choose_node_class
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.drivers.rank import RankDriver
@@ -45,8 +46,8 @@ class DDPReplica(Replica):
 
     def _build_node(self, peer: Peer) -> DDPNode:
         model = self.model
-        kind = getattr(self.communication, "node_class", DDPNode)
-        return kind(self.algorithm, model.x, peer, self.driver, [*model.parameters, *model.local_tensors.parameters])
+        parts = self.algorithm, model.x, peer, self.driver, [*model.parameters, *model.local_tensors.parameters]
+        return DDPNode(*parts) if self.communication is None else choose_node_class(self.driver, peer)(*parts)
 
     @property
     def has_memory(self) -> bool:

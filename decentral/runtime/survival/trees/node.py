@@ -72,8 +72,6 @@ class SurvivingCommunication(TreeCommunication):
         average: runs the passes, once the node is connected.
     """
 
-    node_class = SurvivingDDPNode
-
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
         assert isinstance(node, SurvivingDDPNode)
         world = self._world

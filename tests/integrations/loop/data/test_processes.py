@@ -65,7 +65,7 @@ with decentral.evaluate_averaged(model):
 
 
 @pytest.mark.parametrize("event", ["return", "death", "vacancy"])
-@pytest.mark.parametrize("algorithm", ["streaming", "dsgd"])
+@pytest.mark.parametrize("algorithm", ["streaming", "dsgd", "tree-allreduce"])
 @pytest.mark.parametrize("loop", ["own", "trainer"])
 def test_an_epoch_sees_nearly_each_sample_once(loop: str, algorithm: str, event: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)

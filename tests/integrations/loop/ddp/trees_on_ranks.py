@@ -178,6 +178,24 @@ def agree_on_a_choice(build_model: Callable[[], nn.Module]) -> None:
     decentral.unwrap(model)
 
 
+def divide_microbatches(model: nn.Module, count: int) -> None:
+    """The ranks' shares add up to the batch of one process, also if some have none."""
+    model, optimizer = wrap(model, "complete", bits=32)
+    alone = build()
+    for learner, inner, list_numbers in (
+        (model, optimizer, optimizer.microbatches),
+        (alone, build_optimizer(alone), range),
+    ):
+        for step in range(3):
+            inner.zero_grad()
+            for number in list_numbers(count):
+                inputs = torch.randn(8, 20, generator=torch.Generator().manual_seed(100 * step + number))
+                ((learner(inputs) - inputs[:, :1]).square().mean() / count).backward()
+            inner.step()
+    torch.testing.assert_close(flatten(model), flatten(alone), atol=1e-6, rtol=0)
+    decentral.unwrap(model)
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "nodes":
         from torch.distributed.fsdp import fully_shard
@@ -188,8 +206,11 @@ if __name__ == "__main__":
         agree_on_a_choice(lambda: fully_shard(build(), mesh=decentral.node_mesh()))
         accumulate_without_no_sync(fully_shard(build(), mesh=decentral.node_mesh()))
         finish_after_unequal_steps(fully_shard(build(), mesh=decentral.node_mesh()))
+        divide_microbatches(fully_shard(build(), mesh=decentral.node_mesh()), 8)
     else:
         decentral.init(sys.argv[1])
+        for count in (3, 9):
+            divide_microbatches(build(), count)
         compare_with_the_bare_hook(nx.Graph([(2, 0), (0, 3), (3, 1), (2, 3)]), sys.argv[2])
         accumulate_without_no_sync(build())
         finish_after_unequal_steps(build())

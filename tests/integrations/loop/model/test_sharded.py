@@ -36,7 +36,8 @@ MORE: dict[str, object] = {
     # The extra steps alone make the models equal, as D-SGD does with this W.
     "control": {"name": "consensus-control", "of": {"name": "dsgd", "every": 1000}, "target": 1e-7},
 }
-DIVISIONS = [*((order, "shards") for order in (*ORDERS, *MORE)), *((ORDERS[2], how) for how in ("copies", "tensors"))]
+DIVISIONS = [(order, "shards") for order in (*ORDERS, *MORE)]
+DIVISIONS += [(ORDERS[2], how) for how in ("copies", "tensors", "replicas")]
 
 
 def build_model() -> nn.Sequential:
@@ -110,6 +111,8 @@ def divide(model: nn.Sequential, how: str) -> nn.Module:
     """Divide a model over the ranks of a node."""
     if how == "copies":  # HSDP: shards, of which each node has copies
         mesh = init_device_mesh("cpu", (NODES, PARTS, 1), mesh_dim_names=("node", "copy", "part"))["copy", "part"]
+    elif how == "replicas":  # the mesh of a script for HSDP, whose replicas are the nodes
+        mesh = init_device_mesh("cpu", (NODES, PARTS), mesh_dim_names=("node", "part"))
     else:
         mesh = init_device_mesh("cpu", (NODES, PARTS), mesh_dim_names=("node", "part"))["part"]
     if how == "tensors":
@@ -267,7 +270,7 @@ def test_the_reference_moves_and_differs_by_order() -> None:
 
 def test_an_undivided_parameter_beside_shards_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"found parameter 0\.weight, which is not sharded"):
-        check_shards(build_model(), range(2))
+        check_shards(build_model(), range(2), survives=False)
 
 
 if __name__ == "__main__":
