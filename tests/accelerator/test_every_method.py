@@ -14,6 +14,7 @@ from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.preparation.local_settings.methods import EIGHT_ROUNDS
 from tests.integrations.loop import ordinary_loops as wrapped
 from tests.integrations.loop import surviving_loops
+from tests.integrations.loop.ddp.cut_jobs import CutJob
 from tests.integrations.loop.methods import OWNING
 
 pytestmark = [pytest.mark.stand_in, pytest.mark.filterwarnings("ignore::UserWarning")]  # tests on the CPU assert them
@@ -45,6 +46,12 @@ def test_a_wrapped_loop_has_the_models_of_the_cpu(name: str, tmp_path: Path) -> 
 @pytest.mark.parametrize("name", surviving_loops.SURVIVING)
 def test_a_wrapped_loop_survives(name: str) -> None:
     surviving_loops.check_survival(name, "cuda", "gloo")
+
+
+@pytest.mark.parametrize("bits", [32, 2, 0.5])
+def test_surviving_trees_have_one_outcome(bits: float) -> None:
+    job = CutJob([1, 2, 7], bits, device="cuda")
+    job.check_one_history(job.run())
 
 
 @pytest.mark.parametrize("name", [name for name in VARIATIONS if name not in runs.OPTIONS])

@@ -28,7 +28,6 @@ BY_HAND = ("two levels", "slow nodes left out")
 IN_README = {
     "slow_links": "ratio far above 60",
     "two_sites": "two data centers, many slow links between them",
-    "come_and_go": "machines that fail and return",
 }
 
 

@@ -85,6 +85,14 @@ class CutJob:
     def run(self) -> list[Record]:
         return on_ranks(self.nodes, self._train, wire=self.wire, survive=True)
 
+    def check_one_history(self, records: list[Record]) -> None:
+        cut, *others = records
+        assert all(record.states == others[0].states for record in others)
+        assert [*others[0].states] == [*range(self.last_step + 1)]
+        # The step in which it was cut off may have ended for it alone. Before and after, it has the others' bits.
+        assert all(step + 1 not in cut.states for step, state in cut.states.items() if state != others[0].states[step])
+        assert cut.states[self.last_step] == others[0].states[self.last_step]
+
     def _train(self, world: World) -> Record:
         session = Session(world)
         model = build_model().to(self.device)

@@ -17,22 +17,12 @@ from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.ddp.cut_jobs import (
     MICROBATCHES,
     CutJob,
-    Record,
     build_model,
     build_optimizer,
     take_step,
     train_alone,
 )
 from tests.support.event_log import EventLog
-
-
-def check_one_history(records: list[Record], job: CutJob) -> None:
-    cut, *others = records
-    assert all(record.states == others[0].states for record in others)
-    assert [*others[0].states] == [*range(job.last_step + 1)]
-    # The step in which it was cut off may have ended for it alone. Before and after, it has the others' bits.
-    assert all(step + 1 not in cut.states for step, state in cut.states.items() if state != others[0].states[step])
-    assert cut.states[job.last_step] == others[0].states[job.last_step]
 
 
 def list_paused_bytes(events: list[logging.LogRecord]) -> list[int]:
@@ -45,14 +35,14 @@ def test_a_step_has_one_outcome(bits: Any, event_log: EventLog) -> None:
     LOGGER.setLevel(logging.INFO)
     job = CutJob([1, 7], bits)
     records = job.run()
-    check_one_history(records, job)
+    job.check_one_history(records)
     assert list_paused_bytes(event_log.records) == [0, 0]  # the replay has given the bits of the others
 
 
 def test_the_batch_is_that_of_a_job_without_failures() -> None:
     job = CutJob([1, 2, 100], 32)
     records = job.run()
-    check_one_history(records, job)
+    job.check_one_history(records)
     assert sum(record.finished_late for record in records)
     torch.testing.assert_close(records[1].weights, train_alone(job.last_step + 1), atol=1e-6, rtol=0)
     assert {len(numbers) for numbers in records[1].numbers.values()} >= {MICROBATCHES // 3 + 1, MICROBATCHES // 2 + 1}
@@ -115,6 +105,6 @@ def test_a_wrong_use_of_microbatches_is_refused(algorithm: Any, count: int, pass
 def test_a_node_may_fail_at_any_message(topology: str, nodes: int, wire: str, bits: float, divides: bool) -> None:
     job = CutJob([*range(1, 12), *range(12, 60, 4)], bits, topology, nodes, wire, divides=divides)
     records = job.run()
-    check_one_history(records, job)
+    job.check_one_history(records)
     if bits == 32:
         torch.testing.assert_close(records[1].weights, train_alone(job.last_step + 1), atol=1e-5, rtol=0)
