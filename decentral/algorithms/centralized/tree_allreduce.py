@@ -2,7 +2,7 @@
 
 Use it on equal links if the communication ratio is 1 or more, or if traffic must stay on the edges of a given graph. It
 is an all-reduce, not gossip: all nodes apply the same mean gradient, and the optimizer is unchanged. In a DDP script,
-`decentral.tree_hook` runs the same all-reduce. With `survive`, it goes on when nodes fail.
+`decentral.tree_hook` runs the same all-reduce. With `survive`, it continues when nodes fail.
 
 With n nodes, g a node's gradient, eta the learning rate and Q an unbiased quantizer:
 

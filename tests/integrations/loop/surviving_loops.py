@@ -106,6 +106,8 @@ def check_survival(name: str, device: str, wire: str, saved_epoch: int | None = 
     have_gone_on, is_back = Event(), Event()
 
     def work(world: World) -> Outcome | None:
+        # Ranks that wait for each other in the backward pass cannot share a GPU's one thread for it.
+        torch.autograd.set_multithreading_enabled(not class_of(name).uses_torch_ddp)
         try:
             return run_script(world, name, have_gone_on, is_back, device, world.rank == KILLED, saved_epoch)
         except KilledError:

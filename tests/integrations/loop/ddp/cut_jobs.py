@@ -95,6 +95,7 @@ class CutJob:
 
     def _train(self, world: World) -> Record:
         session = Session(world)
+        torch.autograd.set_multithreading_enabled(False)  # or these threads would share one for a GPU
         model = build_model().to(self.device)
         inner, scheduler = build_optimizer(model)
         algorithm = {"name": "tree-allreduce", "bits": self.bits, "bucket_mb": 0.0003}
