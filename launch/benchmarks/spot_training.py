@@ -6,6 +6,11 @@
 torchft needs its own package, and `sh -c 'until python -m ...; do :; done'` in place of the supervisor. The model is a
 small GPT, whose microbatches sleep until `--microbatch-s` has passed. With `--sleeping-width`, it has the shapes of the
 recipe `wide` and only sleeps. The victims are the ranks above 0 in turn, so that torchft's server lives.
+
+    the result     decentral supervise --nproc 4 ... --steps 700 --microbatches 12 --microbatch-s 0 --buckets 1
+                   --kill-every 65 --first-kill 30; `restart --bits 32` is plain DDP
+    2.5 M          --rate 25100kbit ... --bits 2 --sleeping-width 280 --microbatch-s 0.9
+    122 M          --rate 86400kbit ... --bits 2 --sleeping-width 768 --layers 17 --microbatch-s 12.9
 """
 
 import json
@@ -117,10 +122,10 @@ def main() -> None:
     parser.add_argument("method", choices=METHODS)
     parser.add_argument("--bits", type=json.loads, default=4)
     parser.add_argument("--buckets", type=int, default=8, help="at least so many, of at most 25 MiB")
-    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--lr", type=float, default=2e-3)
-    parser.add_argument("--microbatches", type=int, default=12)
-    parser.add_argument("--microbatch-s", type=float, default=0.15)
+    parser.add_argument("--microbatches", type=int, default=4)
+    parser.add_argument("--microbatch-s", type=float, default=0.45)
     parser.add_argument("--sleeping-width", type=int)
     parser.add_argument("--layers", type=int, default=2)
     parser.add_argument("--kill-every", type=int, default=0, help="steps; 0 for never")
