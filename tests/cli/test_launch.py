@@ -83,7 +83,7 @@ def test_a_dry_run_writes_nothing(decentral: Command, small: Path) -> None:
 
 
 def test_a_manifest_carries_a_file_of_windows_as_any_other(decentral: Command, small: Path) -> None:
-    command = ("launch", "small.yaml", "--with", "kubernetes", "--image", "me/train:1", "--dry-run")
+    command = ("launch", "small.yaml", "--with", "kubernetes", "--image", "me/train:1", "--out", "run", "--dry-run")
     expected = decentral(*command).out
     small.write_text(small.read_text(), encoding="utf-16", newline="\r\n")
     assert "kind: TrainJob" in expected

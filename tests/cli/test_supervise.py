@@ -48,7 +48,8 @@ def test_ranks_get_their_arguments_untouched(decentral: Command, script: list[st
     ],
 )
 def test_a_job_ends_with_one_line(decentral: Command, end: str, code: int, line: str) -> None:
-    done = decentral("supervise", "--nproc", "2", "--", "sh", "-c", f"[ $RANK = 1 ] && {end}; exec sleep 100")
+    script = f"[ $RANK = 1 ] && {end}; exec sleep 100"
+    done = decentral("supervise", "--nproc", "2", "--restarts", "0", "--", "sh", "-c", script)
     assert done.code == code
     assert done.line.startswith(line)
 

@@ -72,7 +72,9 @@ def test_the_hook_needs_a_tree_state() -> None:
 def test_a_job_that_is_to_survive_is_refused_at_once() -> None:
     decentral.init({"survive": True})
     try:
-        with pytest.raises(ConfigError, match=r'^found a TreeState in a job with `survive`.*algorithm="streaming"\)$'):
+        with pytest.raises(
+            ConfigError, match=r'^found a TreeState in a job with `survive`.*algorithm="tree-allreduce"\)$'
+        ):
             decentral.TreeState()
     finally:
         decentral.shutdown()

@@ -40,6 +40,7 @@ def test_every_method_holds(turn: int, label: str) -> None:
 def test_seeds_choose_every_method_that_survives() -> None:
     surviving = {name for name in METHODS if name != "ddp" and class_of(name).survives}
     surviving -= STREAMING_METHODS.keys()  # which have the schedules of `streams/`
+    surviving -= {"tree-allreduce"}  # which has those of `tests/runtime/survival/trees/`
     assert {choose_method(seed).split()[0] for seed in range(1000)} == surviving | {"slowmo"}  # by an option
 
 

@@ -29,7 +29,7 @@ class CommonRestart:
         ending = self._ending
         survives = ending.has_rules() and ending.read_rules().survives
         is_ending = ending.read_finished_host() or ending.is_stop_requested()
-        return self._job.runs_script() and not (survives or is_ending)
+        return self._job.has_script_store and not (survives or is_ending)
 
     def _name_key(self, name: object) -> str:
         return f"restart/{self.attempt}/{name}"

@@ -296,6 +296,11 @@ class JobStore:
         """Offer torch's own store to the ranks of this supervisor. Call this before `build_environment`."""
         self._script_store = ScriptStore(self.store, self.calls, self.timeout_s, self.is_first)
 
+    @property
+    def has_script_store(self) -> bool:
+        """Whether this supervisor's ranks run a script. Unlike `runs_script`, this waits for no other host."""
+        return self._script_store is not None
+
     def renew_script_store(self) -> None:
         """Replace torch's store by an empty one, for ranks that all start again."""
         assert self._script_store is not None
