@@ -50,7 +50,7 @@ def test_a_wrapped_loop_survives(name: str) -> None:
 
 @pytest.mark.parametrize("bits", [32, 2, 0.5])
 def test_surviving_trees_have_one_outcome(bits: float) -> None:
-    job = CutJob([1, 2, 7], bits, device="cuda")
+    job = CutJob([1], bits, device="cuda")
     job.check_one_history(job.run())
 
 

@@ -147,9 +147,11 @@ class Journal:
         assert isinstance(trees.lanes, ReplayLanes)
         trees.lanes.results = iter(record["results"])
         trees.masks.assume(record["masks"])
+        memory = TreeMemory()
         for index, bucket in enumerate(self._buckets):
             for parameter in bucket.parameters:
                 parameter.grad = None
             mean = bucket.join()
-            trees.average(mean, index, bucket.parameters, bucket.matrices, TreeMemory())
+            trees.average(mean, index, bucket.parameters, bucket.matrices, memory)
+            memory.errors.clear()
             mean.mul_(record["factor"])
