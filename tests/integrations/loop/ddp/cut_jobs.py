@@ -60,20 +60,22 @@ class Record:
 
     Attributes:
         states: by each step that it has applied, a hash of its weights and of its optimizer's state.
-        finished_late: the passes that it has finished by the results of another node.
     """
 
     states: dict[int, int] = field(default_factory=dict)
     numbers: dict[int, list[int]] = field(default_factory=dict)
-    finished_late: int = 0
     weights: Tensor = field(default_factory=torch.Tensor)
 
 
 @dataclass
 class CutJob:
-    """Node 0 is cut off once for each of `cuts`, when it has sent all messages of a step but so many."""
+    """Node 0 is cut off once for each of `cuts`, when it has sent all messages of a step but so many.
 
-    cuts: list[int]
+    Attributes:
+        finished_late: the passes that a node has finished by the results of another one.
+    """
+
+    cuts: Iterable[int]
     bits: Any = 4
     topology: str = "complete"
     nodes: int = 3
@@ -81,6 +83,7 @@ class CutJob:
     device: str = "cpu"
     divides: bool = True
     last_step: int = MOST_STEPS
+    finished_late: int = 0
 
     def run(self) -> list[Record]:
         return on_ranks(self.nodes, self._train, wire=self.wire, survive=True)
@@ -103,7 +106,7 @@ class CutJob:
         node: Any = session.find_wrapped(model).replica.node
         record = Record()
         saboteur = self._sabotage(node)
-        self._count_late_passes(node, record)
+        self._count_late_passes(node)
         for step in optimizer.steps(MOST_STEPS, scheduler=scheduler):
             if world.rank == 0 and not next(saboteur, False):
                 self.last_step = min(self.last_step, step + 2)
@@ -150,14 +153,13 @@ class CutJob:
             limit = -1
         yield True
 
-    @staticmethod
-    def _count_late_passes(node: Any, record: Record) -> None:
+    def _count_late_passes(self, node: Any) -> None:
         mail = node.readmission.keeper.mail
         find = mail.find
 
         def count(*arguments: Any) -> Any:
             letter = find(*arguments)
-            record.finished_late += letter is not None
+            self.finished_late += letter is not None
             return letter
 
         mail.find = count

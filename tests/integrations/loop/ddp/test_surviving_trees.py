@@ -2,6 +2,7 @@
 
 import logging
 from contextlib import closing
+from itertools import chain
 from time import sleep
 from typing import Any
 
@@ -40,10 +41,12 @@ def test_a_step_has_one_outcome(bits: Any, event_log: EventLog) -> None:
 
 
 def test_the_batch_is_that_of_a_job_without_failures() -> None:
-    job = CutJob([1, 2, 100], 32)
+    # The lanes race, so the last message may be one that all nodes need. Then none finishes, and the cut is repeated.
+    job = CutJob([], 32)
+    job.cuts = chain((1 for _ in range(20) if not job.finished_late), [2, 100])
     records = job.run()
     job.check_one_history(records)
-    assert sum(record.finished_late for record in records)
+    assert job.finished_late
     torch.testing.assert_close(records[1].weights, train_alone(job.last_step + 1), atol=1e-6, rtol=0)
     assert {len(numbers) for numbers in records[1].numbers.values()} >= {MICROBATCHES // 3 + 1, MICROBATCHES // 2 + 1}
 
