@@ -18,6 +18,7 @@ from typing import Any
 _SET_PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl
 _TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD of mallopt
 _MMAP_THRESHOLD = -3  # M_MMAP_THRESHOLD of mallopt
+_LARGEST_TRIM_BYTES = 1 << 26  # to which glibc raises the first by itself, and the second to half of it
 _FREES_AT_ONCE = threading.Lock()  # held by the outermost `free_at_once`
 _FILES_OF_A_RANK = 30
 _FILES_OF_A_LINK = 5
@@ -63,10 +64,20 @@ def free_at_once() -> Iterator[None]:
         yield
     finally:
         return_freed_memory()
-        # These are the largest values to which glibc raises the two thresholds by itself.
-        set_option(_MMAP_THRESHOLD, 1 << 25)
-        set_option(_TRIM_THRESHOLD, 1 << 26)
+        _set_thresholds(_LARGEST_TRIM_BYTES)
         _FREES_AT_ONCE.release()
+
+
+def keep_freed_memory(nbytes: int) -> None:
+    """Let glibc keep so much freed memory for reuse. Each page that it returns costs a fault at its next use."""
+    if nbytes > _LARGEST_TRIM_BYTES and not _FREES_AT_ONCE.locked():
+        _set_thresholds(min(nbytes, 2**31 - 1))
+
+
+def _set_thresholds(trim_bytes: int) -> None:
+    if (set_option := getattr(_LIBC, "mallopt", None)) is not None:
+        set_option(_MMAP_THRESHOLD, _LARGEST_TRIM_BYTES // 2)
+        set_option(_TRIM_THRESHOLD, trim_bytes)
 
 
 def raise_file_limit() -> None:

@@ -15,7 +15,8 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.ddp.bucket_gradients import BucketGradients
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
 from decentral.patches.lazy_dynamo import exclude_from_compilation
-from decentral.runtime.shards import count_parts, is_sharded
+from decentral.runtime.launch.process_settings import keep_freed_memory
+from decentral.runtime.shards import count_parts, get_shard, is_sharded
 from decentral.runtime.survival.trees.edits import Means, list_rates, use_rates
 from decentral.runtime.survival.trees.journal import Journal
 from decentral.runtime.survival.trees.microbatches import Pace
@@ -49,6 +50,7 @@ class SurvivingGradients(BucketGradients):
         self._journal = self._node.readmission.journal = Journal(self._node, replica.local, self._buckets)
         self._own: dict[nn.Parameter, Tensor | None] = {}  # the gradients of the buckets that are sent
         self._joined: list[Tensor] = []
+        self._cpu_bytes = sum(shard.nbytes for shard in map(get_shard, parameters) if shard.is_cpu)
         self._means: Means | None = None  # of the last pass, if a member was idle in it
         self._optimizer = replica.local.example
         self._pace = Pace()
@@ -100,14 +102,15 @@ class SurvivingGradients(BucketGradients):
         if (straggler := self._communication.straggler) is not None:
             straggler.delay_bucket()
         if not self._own:
+            keep_freed_memory(3 * self._cpu_bytes)  # the own gradients and the buckets, which each step frees
             passes.keeps_results = self._journal.is_recording
             if not self._is_dividing:  # there the view must be the one in which the microbatches were claimed
                 passes.open()
         self._own |= {parameter: parameter.grad for parameter in bucket.parameters}
-        self._joined.append(bucket.join())
+        self._joined.append(joined := bucket.join())
         if self._is_dividing:
-            self._joined[-1].mul_(passes.trees.place.nodes)
-        passes.add(self._joined[-1], bucket.parameters, bucket.matrices)
+            joined.mul_(passes.trees.place.nodes)
+        passes.add(joined, bucket.parameters, bucket.matrices)
 
     @exclude_from_compilation
     def _average(self) -> None:
@@ -135,10 +138,10 @@ class SurvivingGradients(BucketGradients):
         has_idle_member, *are_used = tally.flags
         for parameter, is_used in zip(own, are_used, strict=True):
             parameter.grad = parameter.grad if is_used else None
-        if has_idle_member:
-            self._means = Means(buckets)
-        if passes.keeps_results:
-            self._journal.see_pass(passes.trees, passes.lanes.list_results(), Means(buckets))
+        means = Means(buckets) if has_idle_member or passes.keeps_results else None
+        self._means = means if has_idle_member else None
+        if means is not None and passes.keeps_results:
+            self._journal.see_pass(passes.trees, passes.lanes.list_results(), means)
         return True
 
     @contextmanager
