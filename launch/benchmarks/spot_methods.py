@@ -17,7 +17,7 @@ import decentral
 
 LIGHTHOUSE_PORT = 29510
 SAVE_EVERY = 10
-"""Steps between two checkpoints of the job that restarts."""
+"""Steps between two saved models of each job, and between two checkpoints of the one that restarts."""
 
 
 class Work(NamedTuple):

@@ -30,9 +30,8 @@ from torch import Tensor, nn
 from launch.benchmarks.below_one_bit import SleepingGPT
 from launch.benchmarks.recipe_data import WIDE_CONTEXT
 from launch.benchmarks.recipe_models import WideGPT
-from launch.benchmarks.spot_methods import METHODS
+from launch.benchmarks.spot_methods import METHODS, SAVE_EVERY
 
-SAVE_EVERY = 10
 SAMPLES = 2
 """Of a microbatch."""
 WARM_UP = 20
@@ -90,7 +89,7 @@ def harm_if_due(step: int, options: Namespace) -> None:
 
 
 def train(options: Namespace) -> None:
-    torch.manual_seed(0)
+    torch.manual_seed(options.seed)
     if options.sleeping_width:
         module = SleepingGPT(
             Namespace(width=options.sleeping_width, layers=options.layers, step_s=options.microbatch_s)
@@ -105,7 +104,9 @@ def train(options: Namespace) -> None:
             inner.param_groups[0]["lr"] = options.lr * min((step + 1) / WARM_UP, 1.0)
             optimizer.zero_grad()
             for number in numbers:
-                draw = torch.Generator().manual_seed(step * options.microbatches + number)
+                draw = torch.Generator().manual_seed(
+                    (options.seed * options.steps + step) * options.microbatches + number
+                )
                 rows = TRAIN[torch.randint(len(TRAIN), (SAMPLES,), generator=draw)]
                 loss = model() if options.sleeping_width else compute_loss(model, rows)
                 (share * loss).backward()
@@ -123,6 +124,7 @@ def main() -> None:
     parser.add_argument("--bits", type=json.loads, default=4)
     parser.add_argument("--buckets", type=int, default=8, help="at least so many, of at most 25 MiB")
     parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lr", type=float, default=2e-3)
     parser.add_argument("--microbatches", type=int, default=4)
     parser.add_argument("--microbatch-s", type=float, default=0.45)

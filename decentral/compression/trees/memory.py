@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, replace
 from itertools import accumulate
 
 import torch
@@ -123,6 +123,19 @@ class TreeMemory:
         for number, error in self.errors.items() if storages else ():
             if error.untyped_storage().data_ptr() in storages:
                 self.errors[number] = error.cpu()
+
+    def clone(self, spare: "TreeMemory") -> "TreeMemory":
+        """Return a copy that shares no tensor with this memory. It reuses those of an earlier copy where they fit."""
+        errors = {}
+        for number, error in self.errors.items():
+            old = spare.errors.get(number)
+            errors[number] = old.copy_(error) if old is not None and old.shape == error.shape else error.clone()
+        return replace(self, errors=errors, nonfinite=self.nonfinite.clone(), lead=self.lead.clone())
+
+    def restore(self, earlier: "TreeMemory") -> None:
+        """Take over all that a `clone` holds."""
+        for each in fields(self):
+            setattr(self, each.name, getattr(earlier, each.name))
 
     def copy_errors(self) -> dict[int, Tensor]:
         """Return copies of the errors that the next step will use, in main memory; zeros after a non-finite step."""

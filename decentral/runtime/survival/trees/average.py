@@ -9,7 +9,6 @@ Each view has a `TreeAverage` of its own, which knows nothing of failures.
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import NamedTuple, cast
@@ -171,7 +170,7 @@ class SurvivingAverage:
         """Return the futures of the pass under way, and begin one if there is none."""
         if self._under_way is None:
             self._under_way = []
-            self._saved = _copy_memory(self._get_memory(), self._saved)
+            self._saved = self._get_memory().clone(self._saved)
             self.lanes.begin_pass(keeps_all=self.keeps_results)
         return self._under_way
 
@@ -255,10 +254,8 @@ class SurvivingAverage:
         for future in futures:  # the lanes write the memory until they have noticed
             with suppress(*_LANE_ERRORS):
                 future.wait()
-        memory = self._get_memory()
-        saved, self._saved = self._saved, TreeMemory()
-        memory.step, memory.errors, memory.chosen_bits = saved.step, saved.errors, saved.chosen_bits
-        memory.nonfinite, memory.lead = saved.nonfinite, saved.lead
+        self._get_memory().restore(self._saved)
+        self._saved = TreeMemory()
         self._keeper.check()
 
     def close(self) -> None:
@@ -269,12 +266,3 @@ class SurvivingAverage:
 def _notify(keeper: ViewKeeper, _: object) -> None:
     with keeper.changed:
         keeper.changed.notify_all()
-
-
-def _copy_memory(memory: TreeMemory, spare: TreeMemory) -> TreeMemory:
-    """Return a copy of a memory, in the tensors of an earlier copy where these fit."""
-    errors = {}
-    for number, error in memory.errors.items():
-        old = spare.errors.get(number)
-        errors[number] = old.copy_(error) if old is not None and old.shape == error.shape else error.clone()
-    return replace(memory, errors=errors, nonfinite=memory.nonfinite.clone(), lead=memory.lead.clone())

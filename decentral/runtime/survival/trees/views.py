@@ -19,7 +19,7 @@ goes on.
 Nothing here waits. Ranks call it under the lock of the membership.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from decentral.runtime.survival.protocol.edges import Edge
@@ -198,11 +198,10 @@ class Views:
         self.links = {}
 
     def _conclude(self) -> None:
-        reports = self._collect_reports()
-        if reports is None or self.passes == NO_STATE or self._reports[self._node].passes == NO_STATE:
+        if self.passes == NO_STATE or self._reports[self._node].passes == NO_STATE or not self._has_all_reports():
             return
-        neighbors = _find_component(self._node, {node for node in reports if reports[node].passes != NO_STATE}, reports)
-        reports = {node: reports[node] for node in neighbors}
+        neighbors = dict(sorted(self._walk(lambda report: report.passes != NO_STATE)))
+        reports = {node: self._reports[node] for node in neighbors}
         best = max(reports.values(), key=lambda report: (report.electorates[-1][0], report.passes))
         level = {node for node, report in reports.items() if _name_state(report) == _name_state(best)}
         behind = {node for node, report in reports.items() if _is_one_behind(report, best)}
@@ -220,23 +219,27 @@ class Views:
         else:
             self.has_quorum = False
 
-    def _collect_reports(self) -> dict[int, Report] | None:
-        """Return the reports of all nodes that this one is connected with; None if they are not all there yet.
-
-        If only one end names a link, the other is about to notice a change, and to begin another epoch.
-        """
-        if not all(other in self._reports for other in self._reports[self._node].neighbors):
-            return None  # as after most reports, which should cost little
+    def _walk(self, is_on_path: Callable[[Report], bool]) -> Iterator[tuple[int, tuple[int, ...]]]:
+        """Yield each node that a path of some reports connects with this one, and its neighbors among them."""
+        reports = self._reports
         found = [self._node]
         known = {self._node}
         for node in found:
-            for other in self._reports[node].neighbors:
-                if other not in self._reports or node not in self._reports[other].neighbors:
-                    return None
-                if other not in known:
-                    known.add(other)
-                    found.append(other)
-        return {node: self._reports[node] for node in found}
+            neighbors = tuple(each for each in reports[node].neighbors if each in reports and is_on_path(reports[each]))
+            yield node, neighbors
+            found += [other for other in neighbors if other not in known]
+            known.update(neighbors)
+
+    def _has_all_reports(self) -> bool:
+        """Return whether all nodes that this one is connected with have reported.
+
+        If only one end names a link, the other is about to notice a change, and to begin another epoch.
+        """
+        reports = self._reports
+        return all(
+            neighbors == reports[node].neighbors and all(node in reports[other].neighbors for other in neighbors)
+            for node, neighbors in self._walk(lambda _: True)
+        )
 
     def _is_unchanged(self, neighbors: Mapping[int, tuple[int, ...]], reports: Iterable[Report]) -> bool:
         view = self.view
@@ -261,17 +264,6 @@ def _is_one_behind(report: Report, best: Report) -> bool:
     """Return whether a node is within the pass that another has finished last, in a view that neither has left."""
     epoch, members, _ = report.electorates[-1]
     return report.passes + 1 == best.passes and epoch == best.electorates[-1][0] and report.node in members
-
-
-def _find_component(start: int, nodes: Collection[int], reports: Mapping[int, Report]) -> dict[int, tuple[int, ...]]:
-    """Return the neighbors of each node that a path within `nodes` connects with `start`."""
-    neighbors: dict[int, tuple[int, ...]] = {}
-    found = [start]
-    while found:
-        if (node := found.pop()) not in neighbors:
-            neighbors[node] = tuple(other for other in reports[node].neighbors if other in nodes)
-            found += neighbors[node]
-    return dict(sorted(neighbors.items()))
 
 
 def _has_quorum(reports: Mapping[int, Report]) -> bool:
