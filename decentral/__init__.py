@@ -31,6 +31,10 @@ _MODULES = {
     "decentral.runtime.programs.peer": ("ProgramPeer",),
     "decentral.runtime.programs.running": ("ProgramResult",),
     "decentral.interface": ("Algorithm", "Peer", "State"),
+    "decentral.interface.guarantees": ("Guarantee",),
+    "decentral.algorithms.mixers.mixer": ("MessageMixer",),
+    "decentral.algorithms.updates.update_rule": ("UpdateRule",),
+    "decentral.compression.compressor": ("Compressor",),
     "decentral.integrations.loop.job": ("init", "local_rank", "node_mesh", "rank", "should_save", "shutdown", "size"),
     "decentral.integrations.loop.api": (
         "agree_on_batch_size",

@@ -44,3 +44,7 @@ from decentral.runtime.programs.peer import ProgramPeer as ProgramPeer
 from decentral.runtime.programs.running import ProgramResult as ProgramResult
 
 __version__: str
+from decentral.algorithms.mixers.mixer import MessageMixer as MessageMixer
+from decentral.algorithms.updates.update_rule import UpdateRule as UpdateRule
+from decentral.compression.compressor import Compressor as Compressor
+from decentral.interface.guarantees import Guarantee as Guarantee

@@ -118,6 +118,11 @@ class Compressor(Codec):
         """Size of every message."""
         return self.count_bytes(self.space.size)
 
+    @cached_property
+    def message_shape(self) -> tuple[int, ...]:
+        """Shape of every message, whose dtype is uint8."""
+        return (self.message_bytes,)
+
     @property
     def contraction(self) -> float | None:
         """delta, in (0, 1]; None if C is not contractive."""
@@ -143,8 +148,8 @@ class Compressor(Codec):
         return cut(message, slice(0, self.summed_bytes)).view(self.space.dtype)
 
     def allocate_message(self, device: torch.device | str = "cpu") -> Tensor:
-        """Allocate a message `(bytes,)` of uint8 for one of the encodings to fill."""
-        return torch.zeros(self.message_bytes, dtype=torch.uint8, device=device)
+        """Allocate a message for one of the encodings to fill."""
+        return torch.zeros(self.message_shape, dtype=torch.uint8, device=device)
 
     def init_memory(self, key: RandomKey, device: torch.device | str = "cpu") -> Tensor | None:  # noqa: ARG002
         """Return the initial state that the sender carries between encodings; None for all but low rank."""
@@ -306,7 +311,7 @@ class Compressor(Codec):
         )
 
     def _describe_mismatch(self, message: Tensor) -> str | None:
-        if message.dtype == torch.uint8 and message.shape == (self.message_bytes,):
+        if message.dtype == torch.uint8 and message.shape == self.message_shape:
             return None
         return f"{tuple(message.shape)} of {message.dtype}; required: a message of {self.message_bytes} bytes"
 

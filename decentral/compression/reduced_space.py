@@ -9,6 +9,7 @@ size. The search therefore uses at most 1000 numbers (400 on large graphs) and
     block-top-k                           whole blocks of the same size; if they are larger, top-k of the same share
     low-rank                              a square matrix of rank 1, with the share of the matrix that keeps least: for
                                           normal numbers, r singular values hold about r (1/sqrt(m) + 1/sqrt(n))^2
+    a user's own                          the same options, on enough numbers that about 8 of them are kept
     the others                            the same options, on one tensor
 
 Shares below 1/128 would take too many rounds, so delta' = 1/128 is used. The consensus step is then scaled by
@@ -30,6 +31,7 @@ from decentral.compression.random_k import RandomK
 from decentral.compression.sparse import Sparsifier
 from decentral.compression.top_k import TopK
 from decentral.config import compression as config
+from decentral.config.section import OwnCode
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 
@@ -64,6 +66,8 @@ def reduce_compression(section: Any, space: Space, numbers: int = REDUCED_SIZE) 
         )
     if isinstance(compressor, LowRank):
         return _reduce_low_rank(section, compressor, numbers)
+    if isinstance(section, OwnCode):
+        return _reduce_own(section, share, space, numbers)
     size = min(space.size, numbers)
     if isinstance(compressor, Sparsifier) and estimate_contraction(compressor.values) > _NEARLY_EXACT:
         section = section.model_copy(update={"values": config.NoCompression(name="none")})
@@ -75,6 +79,16 @@ def reduce_compression(section: Any, space: Space, numbers: int = REDUCED_SIZE) 
     reduced_space = Space(size, _float_dtype(space))
     scale = share / estimate_contraction(build_compressor(smaller, reduced_space))
     return ReducedCompression(smaller, reduced_space, _round_scale(scale))
+
+
+def _reduce_own(section: OwnCode, share: float, space: Space, numbers: int) -> ReducedCompression:
+    size = min(space.size, max(numbers, round(numbers * MIN_SHARE / share)))
+    smaller = Space(size, _float_dtype(space))
+    try:
+        scale = share / estimate_contraction(build_compressor(section, smaller))
+    except ConfigError as error:
+        raise ConfigError(f"{error}; the search of consensus_step gave it {size} elements", error.at) from error
+    return ReducedCompression(section, smaller, _round_scale(scale))
 
 
 def _round_scale(scale: float) -> float:

@@ -8,7 +8,7 @@ from decentral.config.batch_sizes import BatchScaling
 from decentral.config.options import MethodSection, Registered, method_section
 from decentral.config.rates import Constant, LearningRate
 from decentral.config.registry import METHODS, MIXERS
-from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
+from decentral.config.section import OWN_CODE, CodeShorthand, NameShorthand, OpenSection, OwnCode, get_tag
 from decentral.synonyms import SHORT_OPTIMIZERS
 
 SGD_RATE = 0.1
@@ -46,19 +46,18 @@ CONTROL = "consensus-control"
 """The method that wraps another one; it cannot wrap itself."""
 
 
-def _one_of(names: list[str], *, takes_own_code: bool = True) -> Any:
+def _one_of(names: list[str]) -> Any:
     registered = [Annotated[MethodSection, Registered(name, method_section), Tag(name)] for name in names]
-    own = [Annotated[OwnCode, Tag(OWN_CODE)]] if takes_own_code else []
-    return Annotated[Union[(*registered, *own)], Discriminator(get_tag), NameShorthand]
+    return Annotated[Union[(*registered, Annotated[OwnCode, Tag(OWN_CODE)])], Discriminator(get_tag), NameShorthand]
 
 
 if TYPE_CHECKING:
     Algorithm = MethodSection | OwnCode
     Controllable = Algorithm
     Protectable = Algorithm
-    Mixer = MethodSection
+    Mixer = Algorithm
 else:
     Algorithm = _one_of([*METHODS])
     Controllable = _one_of([name for name in METHODS if name != CONTROL])
     Protectable = _one_of([name for name in METHODS if name not in (CONTROL, "robust")])
-    Mixer = _one_of([*MIXERS], takes_own_code=False)
+    Mixer = Annotated[_one_of([*MIXERS]), CodeShorthand]

@@ -7,7 +7,7 @@ from pydantic import ConfigDict, Discriminator, Field, Tag
 
 from decentral.config.options import Registered, derive_section
 from decentral.config.registry import COMPRESSORS, import_class
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import OWN_CODE, CodeShorthand, NameShorthand, OwnCode, Section, get_tag
 
 
 class NoCompression(Section):
@@ -101,9 +101,13 @@ def __getattr__(class_name: str) -> type[Derived]:
     raise AttributeError(f"module {__name__!r} has no attribute {class_name!r}")
 
 
+def _read_tag(section: type[Section]) -> Tag:
+    return Tag(OWN_CODE) if section is OwnCode else Tag(*get_args(section.model_fields["name"].annotation))
+
+
 def _one_of(*sections: type[Section]) -> Any:
     """Return the union of these sections and of all derived ones."""
-    written = [Annotated[section, Tag(*get_args(section.model_fields["name"].annotation))] for section in sections]
+    written = [Annotated[section, _read_tag(section)] for section in sections]
     derived = [Annotated[Derived, Registered(name, _derive), Tag(name)] for name in _DERIVED]
     return Annotated[Union[(*written, *derived)], Discriminator(get_tag), NameShorthand]
 
@@ -180,6 +184,7 @@ class LowRank(Section):
 
 
 if TYPE_CHECKING:
-    Compression = Values | TopK | Threshold | BlockTopK | RandomK | Sketch | LowRank
+    Compression = Values | TopK | Threshold | BlockTopK | RandomK | Sketch | LowRank | OwnCode
 else:
-    Compression = _one_of(*_OF_VALUES, TopK, Threshold, BlockTopK, RandomK, Sketch, LowRank)
+    _OF_VECTORS = (TopK, Threshold, BlockTopK, RandomK, Sketch, LowRank, OwnCode)
+    Compression = Annotated[_one_of(*_OF_VALUES, *_OF_VECTORS), CodeShorthand]

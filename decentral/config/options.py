@@ -66,8 +66,9 @@ class MethodSection(Section):
 
     @property
     def mixing_class(self) -> type[Any]:
-        """The class of the mixer, if the section names one, or else that of the method."""
-        return (getattr(self, "mixer", None) or self).method
+        """The class of the mixer, if the section names a built-in one, or else that of the method."""
+        mixer = getattr(self, "mixer", None)
+        return (mixer if isinstance(mixer, MethodSection) else self).method
 
     @property
     def is_asynchronous(self) -> bool:

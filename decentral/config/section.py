@@ -1,8 +1,11 @@
 """Base classes of the sections of an experiment file, with or without further keys as options."""
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Discriminator, Field, PrivateAttr
+
+from decentral.errors import ConfigError
 
 KeyPath = tuple[str | int, ...]
 
@@ -63,6 +66,24 @@ def _expand_name(raw: Any) -> Any:
     return {"name": raw} if isinstance(raw, str) else raw
 
 
+def name_code(code: Any) -> str:
+    """Return `module:name` of a function or a class.
+
+    Raises:
+        ConfigError: it has no name by which it can be imported.
+    """
+    module = getattr(code, "__module__", None)
+    name = getattr(code, "__qualname__", "")
+    if module is None or not name.isidentifier():
+        raise ConfigError(f"found {code!r}; required: a function or class at the top level of a module or notebook")
+    return f"{module}:{name}"
+
+
+def _expand_code(raw: Any) -> Any:
+    section = dict(raw) if isinstance(raw, Mapping) else {"name": raw}
+    return section | {"name": name_code(section["name"])} if callable(section.get("name")) else raw
+
+
 def get_tag(raw: Any) -> str | None:
     """Return the name that selects a section in a union; OWN_CODE for the user's own code."""
     name = raw.get("name") if isinstance(raw, dict) else getattr(raw, "name", None)
@@ -71,6 +92,9 @@ def get_tag(raw: Any) -> str | None:
 
 NameShorthand = BeforeValidator(_expand_name)
 """Validator that reads a plain string as a section's name."""
+
+CodeShorthand = BeforeValidator(_expand_code)
+"""Validator that takes a function or a class in place of its `module:name`."""
 
 ByName = Discriminator("name")
 """Selects a section of a union by its `name`. A union that also takes own code or paths needs tags, and `get_tag`."""
@@ -89,3 +113,8 @@ class OwnCode(OpenSection):
     if TYPE_CHECKING:
 
         def __getattr__(self, option: str) -> Any: ...
+
+
+def list_own_parts(method: object) -> list[str]:
+    """Return which of the options `mixer` and `compression` of a method or its section name the user's own code."""
+    return [key for key in ("mixer", "compression") if isinstance(getattr(method, key, None), OwnCode)]

@@ -13,7 +13,11 @@ from decentral.errors import ConfigError
 
 
 class Guarantee(Flag):
-    """What one part may need of all others; see `WORDS`."""
+    """What one part of a method may need of all others.
+
+    A mixer may guarantee `ROUNDS` (it is synchronous), `LINEAR`, `KEPT_MEAN` (of all models), `EXTRA_GOSSIP` (its state
+    stays valid under that), `ABSENCE` (nodes may skip rounds) and `SURVIVAL`. Join them with `|`.
+    """
 
     ROUNDS = auto()
     LINEAR = auto()

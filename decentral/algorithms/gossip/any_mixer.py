@@ -9,12 +9,13 @@ from pydantic import Field, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.gossip.overlap import OverlapSteps
+from decentral.algorithms.gossip.own_parts import build_own_mixer
 from decentral.algorithms.mixers.mixer import ConsensusStep, Mixer
 from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config
 from decentral.config.options import InFile
-from decentral.config.section import Section
+from decentral.config.section import OwnCode, Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Part
 
@@ -23,13 +24,13 @@ _SECTIONS: TypeAdapter[Any] = TypeAdapter(config.Mixer)
 
 @dataclass(frozen=True, kw_only=True)
 class GossipWithAnyMixer(Gossip):
-    """A preset whose update rule works with each mixer of `registry.MIXERS`."""
+    """A preset whose update rule works with each mixer of `registry.MIXERS`, and with a user's own."""
 
     beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression")
 
-    mixer: Annotated[str | Mapping[str, Any] | Section | None, InFile(config.Mixer | None)] = None
-    """Gossip operator. The default is `exact` without compression, `rounded` for bf16 and fp16, and `public-copies` for
-    any other compression."""
+    mixer: Annotated[str | Mapping[str, Any] | Section | type | None, InFile(config.Mixer | None)] = None
+    """Gossip operator, or `module:Class` for your own. The default is `exact` without compression, `rounded` for
+    bf16 and fp16, and `public-copies` for any other compression."""
     compression: CompressorSpec = "none"
     """Compression of the messages: bf16 or fp16, which halve the bytes, or any contractive compressor."""
     consensus_step: ConsensusStep | None = None
@@ -67,6 +68,8 @@ class GossipWithAnyMixer(Gossip):
     def build_mixer(self) -> Mixer:
         given: Any = self.mixer or self.choose_mixer(to_section(self.compression).name)
         section: Any = given if isinstance(given, Section) else _SECTIONS.validate_python(given)
+        if isinstance(section, OwnCode):
+            return build_own_mixer(section, self)
         mixer: Mixer = self.build_part(section.method, consensus_step=self.consensus_step or "auto", **dict(section))
         return mixer
 

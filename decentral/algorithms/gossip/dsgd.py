@@ -25,7 +25,7 @@ from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.gossip.gossip import Order
 from decentral.algorithms.gossip.overlap import OverlapSteps
 from decentral.compression import CompressorSpec
-from decentral.config.registry import class_of
+from decentral.config.registry import MIXERS, class_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +46,9 @@ class DSGD(GossipWithAnyMixer):
     def list_additions(cls, options: Any) -> list[str]:
         added = super().list_additions(options)
         given = dict(addition.split("=", 1) for addition in added)
-        return added if "mixer" in given and given.keys() - class_of(given["mixer"]).published else []
+        if (mixer := given.get("mixer")) is None:
+            return []
+        return added if mixer not in MIXERS or given.keys() - class_of(mixer).published else []
 
     def choose_mixer(self, compression: str) -> str:
         return "exact" if compression == "none" else "rounded"  # with public copies, the method is choco

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from decentral.config.document import Document
 from decentral.config.loading import LoadedExperiment, find_experiment, validate_document, validate_sections
 from decentral.config.output_files import refuse_existing
+from decentral.config.section import name_code
 from decentral.config.topology import LISTED_EDGES
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.run_folder import EXPERIMENT_FILE, read_start, write_json
@@ -122,11 +123,8 @@ def _list_edge(i: int, j: int, data: Mapping[str, float]) -> list[Any]:
 
 def _name_code(code: Any) -> str:
     """Return the name of a function or class in an experiment file: `module:name`, or `module.Name` for optimizers."""
-    module = getattr(code, "__module__", None)
-    name = getattr(code, "__qualname__", "")
-    if module is None or not name.isidentifier():
-        raise ConfigError(f"found {code!r}; required: a function or class at the top level of a module or notebook")
-    return f"{module}.{name}" if isinstance(code, type) and issubclass(code, Optimizer) else f"{module}:{name}"
+    is_optimizer = isinstance(code, type) and issubclass(code, Optimizer)
+    return name_code(code).replace(":", "." if is_optimizer else ":")
 
 
 @contextmanager

@@ -33,7 +33,7 @@ from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import all_reduce_bytes
 from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.pieces import LARGE_BYTES, choose_piece_bytes
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 
 DRY_ROUNDS = 2000  # largest number of rounds in a dry run
 MAX_DRY_RUNS = 16  # up to this number of nodes, a prediction makes a dry run of every node
@@ -92,7 +92,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     graph = prepared.topology
     messages = algorithm.list_messages(prepared.meta_vector(), graph, node) if graph else None
     if messages:
-        return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
+        return sum(count * count_frame_bytes(payload) for count, payload in messages)
     dry, _ = dry_run(prepared, node)
     return dry.bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
 

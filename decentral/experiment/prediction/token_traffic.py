@@ -18,7 +18,7 @@ from decentral.experiment.preparation.prepared_run import PreparedRun
 from decentral.interface.peer import LossAndGradient, Payload
 from decentral.runtime.drivers.dry_run import ExchangeRecord, RoundRecord
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import HEADER_BYTES, count_frame_bytes, payload_bytes
 
 TRIAL_MESSAGES = 20_000  # approximate limit on the messages of a simulation, all nodes together
 
@@ -81,7 +81,7 @@ def build_token_round(prepared: PreparedRun) -> list[RoundRecord]:
 
 def _build_exchange(neighbors: int, payload: Payload) -> ExchangeRecord:
     """Return the record of an exchange of one payload with a number of neighbors, which no computation hides."""
-    frame_bytes = HEADER_BYTES + payload_bytes(payload)
+    frame_bytes = count_frame_bytes(payload)
     return ExchangeRecord(neighbors, neighbors, frame_bytes, distinct_messages=1, overlapped_gradients=0)
 
 

@@ -21,6 +21,7 @@ from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
 from decentral.config import Experiment, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, has_survival, resolve_methods
+from decentral.config.section import list_own_parts
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.loops.loop import TrainingSchedule
@@ -461,5 +462,6 @@ def check_transport_support(prepared: PreparedRun, transport: Transport | None =
 
 
 def is_user_method(method: ResolvedMethod) -> bool:
-    """Whether a method is the user's own code, with or without consensus control or robust aggregation."""
-    return isinstance(method.stepping_algorithm, OwnCode)
+    """Whether a method or a part of it is the user's own code, also within a method that wraps it."""
+    section = method.stepping_algorithm
+    return isinstance(section, OwnCode) or bool(list_own_parts(section))

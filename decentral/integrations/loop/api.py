@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.arguments.settings import SectionSpec
+from decentral.integrations.loop.arguments.settings import PartSpec, SectionSpec
 from decentral.integrations.loop.job import (
     get_overrides,
     get_session,
@@ -45,7 +45,7 @@ def wrap(
     *,
     algorithm: SectionSpec | type[Algorithm] = "dsgd",
     topology: SectionSpec | GraphOrTurns = "ring",
-    compression: str | None = None,
+    compression: PartSpec | None = None,
     buffers: Buffers = "auto",
     synchronize: bool = True,
     seed: int = 0,
@@ -74,8 +74,8 @@ def wrap(
         topology: the communication graph: the name of a built-in graph, the path of a graph file, a NetworkX graph with
             any node labels, a list of graphs that are used in turn, or a mapping with one of these under `name`,
             `weights` and the graph's options. `"auto"` chooses groups of nodes that fit the network.
-        compression: how messages are compressed, such as `"bf16"`, if the algorithm supports it. `None` means no
-            compression.
+        compression: how messages are compressed, if the algorithm supports it: a name such as `"bf16"`, your own
+            function or class, or a mapping with either as `name`. `None` means no compression.
         buffers: with `"auto"`, the averaged model has the mean of running statistics such as BatchNorm's, and all other
             buffers come from node 0. With `"local"`, each node keeps its own. With `"average"`, each node trains with
             its own, and the averaged model has the mean of all floating-point buffers.

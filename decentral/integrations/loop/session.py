@@ -30,7 +30,7 @@ from decentral.integrations.loop.arguments.rank_agreement import (
     compare_within_node,
     gather_sample_counts,
 )
-from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.arguments.settings import PartSpec, SectionSpec, prefix_errors_with_key
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
@@ -114,7 +114,7 @@ class Session:
         *,
         algorithm: SectionSpec | type[Algorithm] = "dsgd",
         topology: SectionSpec | GraphOrTurns = "ring",
-        compression: str | None = None,
+        compression: PartSpec | None = None,
         buffers: Buffers = "auto",
         synchronize: bool = True,
         seed: int = 0,

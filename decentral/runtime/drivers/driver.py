@@ -18,7 +18,7 @@ from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
 from decentral.interface.processor import Processor
 from decentral.patches.error_texts import is_missing_event_loop
 from decentral.runtime.handover import Handover, Return
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 
 Step = Coroutine[Any, Any, Tensor]
 """A running step of a node; its result is the minibatch loss `()`."""
@@ -301,7 +301,7 @@ def all_reduce_bytes(x: Tensor, nodes: int) -> int:
 
 def gather_bytes(payload: Payload, nodes: int) -> int:
     """Return the bytes that each node sends in a gather: n-1 frames, its own or those that it forwards."""
-    return (nodes - 1) * (HEADER_BYTES + payload_bytes(payload))
+    return (nodes - 1) * count_frame_bytes(payload)
 
 
 def resolve_members(effect: AllReduce, node: int, nodes: int) -> tuple[int, ...]:

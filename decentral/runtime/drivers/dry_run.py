@@ -35,7 +35,7 @@ from decentral.interface.peer import (
 )
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step, all_reduce_bytes, gather_bytes
 from decentral.runtime.pieces import LARGE_BYTES, PIECES_IN_FLIGHT, choose_piece_bytes, count_joined
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import kind_of
 
 
@@ -175,7 +175,7 @@ class DryRun:
 
     def _record(self, like: Payload, receivers: int, distinct: int, sources: int = 0) -> ExchangeRecord:
         """Count a message of the shapes of `like` to each of `receivers` nodes; return the new record of the round."""
-        size = HEADER_BYTES + payload_bytes(like)
+        size = count_frame_bytes(like)
         self.bytes_sent += receivers * size
         self.max_frame_bytes = max(self.max_frame_bytes, size)
         self.max_held_bytes = max(self.max_held_bytes, size)
@@ -202,5 +202,5 @@ class DryRun:
 
     def _gather(self, payload: Payload) -> dict[int, Payload]:
         self.bytes_sent += gather_bytes(payload, self._nodes)
-        self.rounds[-1].gathers.append(GatherRecord(HEADER_BYTES + payload_bytes(payload), self._nodes))
+        self.rounds[-1].gathers.append(GatherRecord(count_frame_bytes(payload), self._nodes))
         return dict.fromkeys(range(self._nodes), payload)

@@ -49,7 +49,7 @@ from decentral.runtime.drivers.driver import (
 )
 from decentral.runtime.drivers.joint_mixing import JointMixing
 from decentral.runtime.drivers.simulated_messages import ReceivedPayload, SimulatedMessages, poison_
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import check_alike, check_untouched, copy_views, versions
 
 MAX_NAMED_NODES = 5
@@ -184,7 +184,7 @@ class LockstepDriver(Simulator):
         if self._messages.is_used or not is_one_exchange or not self._joint_mixing.mix_(mixes):
             return False
         self._has_posted = True
-        nbytes = HEADER_BYTES + payload_bytes((next(iter(mixes.values())).x,))
+        nbytes = count_frame_bytes((next(iter(mixes.values())).x,))
         for node, effect in mixes.items():
             self._exchange_counts[node] += 1
             self.bytes_sent[node] += len(effect.row.to) * nbytes
@@ -246,7 +246,7 @@ class LockstepDriver(Simulator):
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, node, receiver)
             self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
-        self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
+        self.bytes_sent[node] += len(messages.to) * count_frame_bytes(messages.like)
         ticket = Ticket()
         self._has_posted = True
         sent = [_SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads]

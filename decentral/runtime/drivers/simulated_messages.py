@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import Message, Payload, Receive, Send
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import kind_of, versions
 
 
@@ -66,7 +66,7 @@ class SimulatedMessages:
         self.is_used = True
         kind = kind_of(effect.payload, effect.kinds, node)
         copy = tuple(tensor.clone() for tensor in effect.payload)
-        return Message(node, kind, copy), HEADER_BYTES + payload_bytes(copy)
+        return Message(node, kind, copy), count_frame_bytes(copy)
 
     def deliver(self, to: int, message: Message) -> None:
         """Put a message into the inbox of node `to`; raises RuntimeError if that node does not exist."""

@@ -29,7 +29,7 @@ from decentral.interface.peer import (
 )
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step
 from decentral.runtime.timeline import Category, Span, Timeline
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 
 
 class StepTracer:
@@ -108,7 +108,7 @@ class StepTracer:
     ) -> None:
         match effect:
             case Send():
-                self._message_bytes[effect.to] += HEADER_BYTES + payload_bytes(effect.payload)
+                self._message_bytes[effect.to] += count_frame_bytes(effect.payload)
                 self._record_message("send", effect.to, began, self._message_bytes[effect.to])
             case Receive():
                 category: Category = "wait" if effect.wait else "poll"

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
+from decentral.runtime.transport.frames import read_counted_bytes
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
@@ -48,7 +49,7 @@ class PacedGroup(WorldGroup):
             self._group.sum_over_all_links(x, timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
-        seconds = self._pacer.compute_gather_s(self._members, own.nbytes)
+        seconds = self._pacer.compute_gather_s(self._members, read_counted_bytes(own))
         with self._take_at_least(seconds, timeout_s):
             return self._group.all_gather(own, timeout_s, out)
 

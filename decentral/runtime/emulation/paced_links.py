@@ -22,6 +22,7 @@ from decentral.config.networks import LinkTable
 from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
+from decentral.runtime.transport.frames import read_counted_bytes
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
 from decentral.runtime.transport.media.gloo import GlooLink
 from decentral.runtime.transport.media.tcp import TcpLink
@@ -164,8 +165,9 @@ class PacedLink(Link):
 
     def _send_stamp(self, frame: Tensor) -> Callable[[float], float]:
         """Begin to send a frame's stamp; return a function that waits for that, and returns when the frame has left."""
-        sent_s, due_s = self._pacer.reserve_departure(self._neighbor, frame.numel())
-        wait = self._link.send_aside(torch.tensor([frame.numel(), due_s], dtype=torch.float64, device="cpu"))
+        nbytes = read_counted_bytes(frame)
+        sent_s, due_s = self._pacer.reserve_departure(self._neighbor, nbytes)
+        wait = self._link.send_aside(torch.tensor([nbytes, due_s], dtype=torch.float64, device="cpu"))
 
         def find_end_s(timeout_s: float) -> float:
             wait(timeout_s)

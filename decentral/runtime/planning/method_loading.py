@@ -7,8 +7,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from decentral import config
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.gossip.own_parts import build_preset
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config import KeyPath
-from decentral.config.user_code import call_user_function, import_function, validate_options
+from decentral.config.section import list_own_parts
+from decentral.config.user_code import allow_imports, call_user_function, import_function, validate_options
 from decentral.errors import ConfigError, Notice, find_stack_level, locate_at
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
@@ -36,6 +41,8 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
     if isinstance(section, config.OwnCode):
         kind = import_function(section.name, folder, section.path)
         return build_user_algorithm(kind, section.options, local, section.name, section.path)
+    if list_own_parts(section):
+        allow_imports(folder)
     build_inner = partial(build_algorithm, local=local, folder=folder)
     try:
         algorithm: Algorithm = section.method.from_section(section, local, build_inner)
@@ -47,11 +54,13 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
 def build_user_algorithm(
     kind: object, options: Mapping[str, Any], local: OptimizerFactory, name: str, at: KeyPath
 ) -> Algorithm:
-    """Build an algorithm of the user's own class `kind`; `name` and the key path `at` are for errors.
+    """Build an algorithm of the user's own class `kind`, a method or an update rule; `name` and `at` are for errors.
 
     Raises:
         ConfigError: the class is no algorithm, or does not accept the options.
     """
+    if isinstance(kind, type) and issubclass(kind, UpdateRule):
+        kind = build_preset(kind)
     if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
         found = kind if isinstance(kind, type) else f"a {type(kind).__name__}"
         raise ConfigError(f"{name} is {found}; it must be a class that extends decentral.Algorithm", at)
@@ -67,8 +76,19 @@ def build_user_algorithm(
 
 
 def is_user_algorithm(algorithm: Algorithm) -> bool:
-    """Whether the method that takes the steps is of the user's own class."""
-    return not type(algorithm.stepping_method).__module__.startswith("decentral.")
+    """Whether the method that takes the steps is of the user's own class, or has such a mixer."""
+    return is_user_class(algorithm.stepping_method) or find_own_mixer(algorithm) is not None
+
+
+def find_own_mixer(algorithm: Algorithm) -> Mixer | None:
+    """Return the mixer of the method that takes the steps, if it is of the user's own class."""
+    method = algorithm.stepping_method
+    return method.parts[1] if isinstance(method, Gossip) and is_user_class(method.parts[1]) else None
+
+
+def is_user_class(part: object) -> bool:
+    """Whether a method or a part of one is of a class outside this package."""
+    return not type(part).__module__.startswith("decentral.")
 
 
 def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:

@@ -10,17 +10,20 @@ A few rounds on the run's own graph are simulated three times, and all three run
 import warnings
 from collections.abc import Callable
 from copy import copy
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from decentral.algorithms.gossip.gossip import Gossip
 from decentral.errors import ConfigError, find_stack_level
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
 from decentral.interface.peer import Layout, Peer
+from decentral.runtime.planning.method_loading import find_own_mixer, is_user_class
 from decentral.runtime.planning.method_source_checks import warn_of_unused_results
 from decentral.runtime.planning.method_trial_runs import ROUNDS, EndlessStepError, Trial, TrialResult
+from decentral.runtime.planning.mixer_laws import list_broken_laws
 from decentral.runtime.state_serialization import pack
 
 MAX_NUMBERS = 20_000_000
@@ -59,6 +62,7 @@ def try_method(
                 f"{name} keeps a gradient or a received payload from one round to the next, but that memory is reused: "
                 "keep a copy, as tensor.clone()"
             )
+        _check_own_mixer(algorithm, trial)
         unsaveable = _try_restart(algorithm, trial, first, again)
     except EndlessStepError:
         return None
@@ -75,8 +79,15 @@ def try_method(
             "the State",
             stacklevel=find_stack_level(),
         )
-    _warn_of_unused_optimizer(algorithm, used, is_optimizer_given)
+    _warn_of_unused_optimizer(algorithm, used, is_optimizer_given and is_user_class(algorithm.stepping_method))
     return unsaveable
+
+
+def _check_own_mixer(algorithm: Algorithm, trial: Trial) -> None:
+    if (mixer := find_own_mixer(algorithm)) is not None:
+        overlaps = cast(Gossip, algorithm.stepping_method).overlapped_steps > 0
+        for law in list_broken_laws(mixer, trial, overlaps=overlaps):
+            raise ConfigError(f"{type(mixer).__name__} breaks the law {law}")
 
 
 def _try_restart(algorithm: Algorithm, trial: Trial, first: TrialResult, again: TrialResult) -> str | None:

@@ -13,7 +13,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from decentral.config import KeyPath, Transport
+from decentral.compression.building import find_own_code
+from decentral.config import KeyPath, OwnCode, Transport
 from decentral.errors import ConfigError, MethodNotice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
@@ -243,7 +244,8 @@ def plan_node(
     """
     optimizer_notice = check_optimizer(algorithm, keys.name, keys.optimizer)
     changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
-    notes = tuple(filter(None, (optimizer_notice, changes, _describe_additions(algorithm, keys))))
+    additions = _describe_additions(algorithm, keys)
+    notes = tuple(filter(None, (optimizer_notice, changes, additions, _describe_declared_size(algorithm))))
     if warns:
         for note in notes:
             warnings.warn(note, MethodNotice, stacklevel=find_stack_level())
@@ -265,3 +267,14 @@ def _describe_additions(algorithm: Algorithm, keys: MethodKeys) -> str:
     method = algorithm.stepping_method
     added = " and ".join(method.list_additions(method))
     return f"no paper describes {keys.name} with {added}, so no proof covers it" if added else ""
+
+
+def _describe_declared_size(algorithm: Algorithm) -> str:
+    """Return a notice if the method's compressor only declares the size of its messages; empty otherwise."""
+    section = getattr(algorithm.stepping_method, "compression", None)
+    if not isinstance(section, OwnCode) or isinstance(find_own_code(section), type):
+        return ""
+    return (
+        f"the bytes of {section.name} are declared: they count in results, in virtual time and on emulated links, but "
+        "real links carry the whole vector"
+    )

@@ -35,7 +35,7 @@ from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Ste
 from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId, LockstepDriver
 from decentral.runtime.simulator.buckets import BUCKETS, BucketTimes, fill_buckets, reduce_buckets
 from decentral.runtime.simulator.durations import VirtualTime
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 
 
 @dataclass
@@ -117,7 +117,7 @@ class ExchangeSimulator(LockstepDriver):
             case Gather():
                 joined = self._join_collective(node, self.hosted_nodes).joined
                 answer = await effect
-                gather_s = self._time.all_gather_s(self.hosted_nodes, HEADER_BYTES + payload_bytes(effect.payload))
+                gather_s = self._time.all_gather_s(self.hosted_nodes, count_frame_bytes(effect.payload))
                 now_s[node] = max(times.last_s for times in joined) + gather_s
             case Now():
                 answer = now_s[node]
@@ -137,7 +137,7 @@ class ExchangeSimulator(LockstepDriver):
     def _time_departures(self, node: int, messages: ExchangeMessages) -> ExchangeId:
         """Compute when the messages of the exchange that a node is about to post arrive; return the exchange's id."""
         exchange_id = self._round, self._exchange_counts[node]  # the id that `LockstepDriver._post` will give it
-        nbytes = HEADER_BYTES + payload_bytes(messages.like)
+        nbytes = count_frame_bytes(messages.like)
         # Each node begins with the receiver after itself. In a common order, all would queue at the same receiver.
         for receiver in sorted(messages.to, key=lambda receiver: (receiver < node, receiver)):
             transfer = self._time.transfer(node, receiver, nbytes, self._time.now_s[node])

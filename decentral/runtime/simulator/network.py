@@ -14,7 +14,7 @@ from functools import partial
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import EventQueue, Phase
 from decentral.runtime.simulator.packets import Packet
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -94,7 +94,7 @@ class Network:
             return 0
         if receiving_end.is_open:
             receiving_end.expected[sending_end.sent] = packet
-        nbytes = HEADER_BYTES + payload_bytes(packet.payload)
+        nbytes = count_frame_bytes(packet.payload)
         transfer = self.time.transfer(sender, receiver, nbytes, at_s)
         arrive = partial(self._arrive, packet, sending_end.number, sending_end.sent)
         for arrival_s in transfer.arrivals_s:

@@ -12,7 +12,7 @@ from decentral.interface.peer import Arrival, Payload, Push
 from decentral.runtime.drivers.simulated_messages import ReceivedPayload
 from decentral.runtime.simulator.deliveries import Deliveries
 from decentral.runtime.simulator.event_queue import Phase
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import check_alike, versions
 
 
@@ -69,7 +69,7 @@ class SimulatedPushes:
             pushed = copies.get(id(payload))
             if pushed is None:
                 copy = tuple([tensor.clone() for tensor in payload])
-                nbytes = HEADER_BYTES + payload_bytes(payload)
+                nbytes = count_frame_bytes(payload)
                 pushed = PushedPayload(copy, nbytes, effect.step, effect.adds)
                 copies[id(payload)] = pushed
             edge = sender, receiver

@@ -15,7 +15,7 @@ from decentral.interface.effects import Message, Outgoing, Respond
 from decentral.interface.processor import Processor
 from decentral.runtime.simulator.deliveries import Deliveries
 from decentral.runtime.simulator.event_queue import EventQueue, Phase
-from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import kind_of
 
 
@@ -94,7 +94,7 @@ class SimulatedResponders:
             if shapes not in self._kinds:
                 self._kinds[shapes] = kind_of(payload, effect.responder.kinds, node)
             deliver = partial(self._deliver, to, Message(node, self._kinds[shapes], payload))
-            self.deliveries.send(node, to, HEADER_BYTES + payload_bytes(payload), at_s, deliver, is_fragment=True)
+            self.deliveries.send(node, to, count_frame_bytes(payload), at_s, deliver, is_fragment=True)
 
     def _deliver(self, node: int, message: Message, at_s: float) -> None:
         self._states[node].unread.append(message)

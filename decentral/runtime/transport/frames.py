@@ -16,18 +16,19 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.interface.declared_size import count_tensor_bytes
 from decentral.interface.effects import FRAME_ROOM, claim_frame
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.deadlines import extend_timeout_s
 
 MAGIC = b"dctl"
-VERSION = 1
+VERSION = 2
 HEADER_BYTES = 64
 _ALIGNMENT = 8
 
-_FIELDS = Struct("<QIIQQIQ")  # those of `Header`
+_FIELDS = Struct("<QIIQQIQQ")  # those of `Header`
 _HEAD = Struct("<4sHxxI")  # magic, version, checksum of the fields
-_HEADER = Struct(f"{_HEAD.format}{HEADER_BYTES - _HEAD.size}s")  # pads the fields with zeros
+_HEADER = Struct(f"{_HEAD.format}{HEADER_BYTES - _HEAD.size}s")
 
 
 class FrameError(Exception):
@@ -97,6 +98,19 @@ class Header(NamedTuple):
     sequence: int
     signature: int  # CRC of the payload's shapes and dtypes, or a reserved value such as `CLOSE_SIGNATURE`
     payload_bytes: int
+    spared_bytes: int = 0  # of the payload, which do not count; see `declared_size.py`
+
+    @classmethod
+    def of(cls, run: RunInfo, round: int, sequence: int, signature: int, payload: Payload) -> "Header":
+        """Return the header of a payload that a run's node sends."""
+        nbytes = payload_bytes(payload)
+        spared_bytes = HEADER_BYTES + nbytes - count_frame_bytes(payload)
+        return cls(run.digest, run.epoch, run.node, round, sequence, signature, nbytes, spared_bytes)
+
+    @property
+    def counted_bytes(self) -> int:
+        """The bytes as which the message counts, header included."""
+        return self.frame_bytes - self.spared_bytes
 
     @property
     def frame_bytes(self) -> int:
@@ -104,7 +118,7 @@ class Header(NamedTuple):
         return HEADER_BYTES + self.payload_bytes
 
     def pack(self) -> bytes:
-        """Return the 64 header bytes: magic, version, checksum of the fields, the fields, padding."""
+        """Return the 64 header bytes: magic, version, checksum of the fields, and the fields."""
         fields = _FIELDS.pack(*self)
         return _HEADER.pack(MAGIC, VERSION, crc32(fields), fields)
 
@@ -165,6 +179,19 @@ def padded_size(nbytes: int) -> int:
 def payload_bytes(payload: Payload) -> int:
     """Return the bytes of a payload in a frame, without the header."""
     return sum([padded_size(tensor.nbytes) for tensor in payload])
+
+
+def count_frame_bytes(payload: Payload) -> int:
+    """Return the bytes as which the frame of a payload counts, in results and on simulated and emulated links."""
+    return HEADER_BYTES + sum([padded_size(count_tensor_bytes(tensor)) for tensor in payload])
+
+
+def read_counted_bytes(content: Tensor) -> int:
+    """Return the bytes as which a tensor in main memory counts: those of `count_frame_bytes` if it is a frame."""
+    try:
+        return content.nbytes - read_header(read_header_bytes(content)).spared_bytes
+    except FrameError:
+        return content.nbytes
 
 
 def payload_views(frame: Tensor, like: Payload) -> Payload:

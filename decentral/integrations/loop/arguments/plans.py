@@ -17,6 +17,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.method_description import describe_algorithm
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.arguments.settings import (
+    PartSpec,
     PlainMethod,
     SectionSpec,
     prefix_errors_with_key,
@@ -122,7 +123,7 @@ class Planner:
     def plan(
         self,
         algorithm: SectionSpec | type[Algorithm],
-        compression: str | None,
+        compression: PartSpec | None,
         topology: SectionSpec | GraphOrTurns,
         flat: FlatModel,
         local: UserOptimizer,

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 SectionSpec = str | Mapping[str, Any]
 """A name, or a mapping with `name` and options, as in a section of an experiment file."""
+PartSpec = SectionSpec | Callable[..., Any]
+"""The same, or a user's function or class in place of the name."""
 
 
 def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
@@ -74,7 +76,7 @@ class PlainMethod:
         return PlainStep(local=local) if self.options is None else build_algorithm(self.options, local, Path())
 
 
-def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod | None:
+def resolve_plain_method(algorithm: Any, compression: PartSpec | None) -> PlainMethod | None:
     """Return the `PlainMethod` if the argument `algorithm` of `wrap` is `none` or runs by DDP; otherwise None.
 
     Raises:
@@ -94,7 +96,7 @@ def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod
 
 
 def resolve_algorithm(
-    algorithm: SectionSpec | type[Algorithm], local: OptimizerFactory, compression: str | None = None
+    algorithm: SectionSpec | type[Algorithm], local: OptimizerFactory, compression: PartSpec | None = None
 ) -> Algorithm:
     """Build the algorithm from the argument of `wrap`: a name, a class, or a mapping whose `name` is either.
 

@@ -14,7 +14,6 @@ from decentral.runtime.transport.frames import (
     Header,
     RunInfo,
     check_header,
-    payload_bytes,
     payload_views,
     signature,
     write_frame,
@@ -63,8 +62,7 @@ class Gathers:
         Raises:
             LostNeighborError: a node sent another message than the expected one.
         """
-        nbytes = payload_bytes(payload)
-        header = Header(*self._run.id, self._node, self._round, self._sequence, signature(payload), nbytes)
+        header = Header.of(self._run, self._round, self._sequence, signature(payload), payload)
         frames = self._get_frames(header.frame_bytes, payload, stream)
         self._sequence += 1
         write = write_frame if stream is None else StreamFramePool(stream).write_frame

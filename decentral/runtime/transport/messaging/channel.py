@@ -222,8 +222,7 @@ class Channel:
 
     def build_header(self, round: int, sequence: int, kind: int, payload: Payload) -> Header:
         """Return the header for a payload that this node sends; `kind` is the signature to put into it."""
-        run = self.neighbors.run
-        return Header(*run.id, run.node, round, sequence, kind, payload_bytes(payload))
+        return Header.of(self.neighbors.run, round, sequence, kind, payload)
 
     def build_close_header(self, sequence: int, graceful: bool) -> Header:
         """Return the header of this node's close frame."""

@@ -169,7 +169,7 @@ class Exchanges:
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
             )
         self._launch_nccl_group(ticket, overlapped, has_more)
-        self._bytes_sent[self._node] += len(messages.to) * posted.header.frame_bytes
+        self._bytes_sent[self._node] += len(messages.to) * posted.header.counted_bytes
         self._sequence += 1
         return ticket
 
@@ -391,8 +391,7 @@ class Exchanges:
                 self._neighbors.refuse({neighbor: str(error)})
 
     def _build_header(self, payload: Payload) -> Header:
-        nbytes = payload_bytes(payload)
-        return Header(*self._run.id, self._node, self._neighbors.round, self._sequence, signature(payload), nbytes)
+        return Header.of(self._run, self._neighbors.round, self._sequence, signature(payload), payload)
 
     def close(self) -> None:
         """Close the links and free the memory."""

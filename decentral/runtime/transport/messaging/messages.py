@@ -117,7 +117,7 @@ class NodeMessages:
             if self._neighbors.run.survive:
                 return  # the link's reader finds the fault too, after the neighbor's last message
             raise self._neighbors.build_error(effect.to, str(error), Operation("Send", began)) from error
-        self._bytes_sent[self._node] += header.frame_bytes
+        self._bytes_sent[self._node] += header.counted_bytes
 
     def _send_frame(self, connection: Connection, header: Header, payload: Payload, timeout_s: float) -> None:
         self._wait_until_sent(connection, MAX_IN_FLIGHT - 1, timeout_s)

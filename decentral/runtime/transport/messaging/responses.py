@@ -312,7 +312,7 @@ class Responses:
                 read_count = connection.next_sequence  # sent in place of a round; see `SentFrames`
                 header = self._channel.build_header(read_count, connection.sent_count, kind, payload)
                 sent.send(header, payload)
-                self._bytes_sent[self._run.node] += header.frame_bytes
+                self._bytes_sent[self._run.node] += header.counted_bytes
 
     def close(self, graceful: bool) -> None:
         """Send a close frame to all neighbors, and read on until theirs have arrived."""
