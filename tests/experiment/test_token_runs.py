@@ -147,9 +147,14 @@ def test_the_wall_time_of_a_token_has_all_its_steps(tmp_path: Path) -> None:
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {
-    "a changing graph": (
-        {"topology": {"name": "ring", "schedule": "matchings"}},
-        "changes from turn to turn, and a walk needs the same in all",
+    "position messages on a changing graph": (
+        {"topology": {"name": "ring", "schedule": "matchings"}, "algorithm": {"name": "sa-srrw", "counts_at": "nodes"}},
+        "the position messages of counts_at: nodes must reach all nodes in each round",
+    ),
+    "turns with one-way links": ({"topology": "one_peer_exponential"}, "both directions of an edge in the same turn"),
+    "no way back on a changing graph": (
+        {"topology": "base_k", "algorithm": {"name": "mcgd", "kernel": "non-backtracking"}},
+        "kernel non-backtracking has no target on base_k",
     ),
     "a directed graph": (
         {"topology": "directed_exponential"},

@@ -109,8 +109,9 @@ def advance_routes(routes: list[Route], method: WalkingMethod, seed: int) -> lis
         token, node = route.token, route.at
         if token.counts is not None:
             method.count_visit(token.counts, token.visit, node)
+        neighborhood = method.neighborhood(node, token.visit // method.visits)
         token.visit += 1
-        route.at = choose_next_node(method.neighborhood(node), token, seed)
+        route.at = choose_next_node(neighborhood, token, seed)
         token.came_from = node
         hops.append(Hop(token.number, node, route.at))
     return hops

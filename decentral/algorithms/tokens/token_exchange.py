@@ -77,7 +77,7 @@ class TokenExchange(TokenMethod):
         assert prepared.chain is not None
         if self.gap > 1 and self.kernel == "non-backtracking":
             raise ConfigError(f"gap is {self.gap}, and kernel {self.kernel} may walk in circles; use another kernel")
-        may_stay = bool((prepared.chain.log_rates < 0).any())
+        may_stay = prepared.chain.turns is not None or bool((prepared.chain.log_rates < 0).any())
         if self.gap % 2 == 0 and not may_stay and nx.is_bipartite(graph.graph):
             raise ConfigError(
                 f"gap is {self.gap}, and this walk on {graph.name} returns to a node only after an even number of "

@@ -47,11 +47,10 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.primitives.placement import find_widest_dtype
-from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
-from decentral.topology.walks.markov_chain import TOLERANCE, Chain, build_chain, build_walk_graph
-from decentral.topology.walks.random_walk import KERNELS, Neighborhood, Walk, first_node
+from decentral.topology.walks.markov_chain import TOLERANCE, Chain, build_token_chain
+from decentral.topology.walks.random_walk import Neighborhood, Walk, first_node
 from decentral.topology.walks.walk_steps import NO_NODE
 
 
@@ -171,11 +170,13 @@ class TokenMethod(Algorithm):
         return replace(self, survive=True)
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        check_static_mixing(graph, "a walk")
-        walked = build_walk_graph(graph, self.kernel)
-        if (self.target or KERNELS[self.kernel].default_target) == "uniform":
-            return graph, ""
-        shares = build_chain(walked, self.walk, self.target).target
+        shares = build_token_chain(graph, self.walk, self.target).target
+        if graph.schedule.period != 1 and not self.is_seeded:
+            cause = next((option for option, is_set in self.exclusive_options().items() if is_set), "route: letters")
+            raise ConfigError(
+                f"{graph.name} changes from turn to turn, but the position messages of {cause} must reach all nodes "
+                "in each round; use a fixed graph, or only route: seeded"
+            )
         if np.ptp(shares) <= TOLERANCE * shares.max():
             return graph, ""
         what = "the weights of their edges" if self.uses_weights else "their degrees"
@@ -186,7 +187,7 @@ class TokenMethod(Algorithm):
 
     def for_topology(self, graph: Topology) -> Self:
         self._check_exclusive_options()
-        return replace(self, chain=build_chain(build_walk_graph(graph, self.kernel), self.walk, self.target))
+        return replace(self, chain=build_token_chain(graph, self.walk, self.target))
 
     def _check_exclusive_options(self) -> None:
         if self.counts_at == "nodes" and not self.walk.has_memory:
@@ -330,10 +331,11 @@ class TokenMethod(Algorithm):
         """Return a node's own count, or its logarithm, after visit number `visit` of a token."""
         return tally + 1
 
-    def neighborhood(self, node: int) -> Neighborhood:
-        """Return what a walk needs to know of a node's neighbors."""
+    def neighborhood(self, node: int, round: int = 0) -> Neighborhood:
+        """Return what a walk needs to know of a node's neighbors in a round."""
         assert self.chain is not None, "call `for_topology` first"
-        return _neighborhood(self.chain, node)
+        period = 1 if self.chain.turns is None else self.chain.turns.period
+        return _neighborhood(self.chain, node, round if period is None else round % period)
 
     def _average_tokens(self, tokens_by_number: dict[int, Token]) -> None:
         if self.meeting == "independent" or len(tokens_by_number) < 2:
@@ -347,5 +349,5 @@ class TokenMethod(Algorithm):
 
 
 @lru_cache(maxsize=4096)
-def _neighborhood(chain: Chain, node: int) -> Neighborhood:
-    return chain.neighborhood(node)
+def _neighborhood(chain: Chain, node: int, turn: int) -> Neighborhood:
+    return chain.neighborhood(node, turn)

@@ -1,14 +1,16 @@
 """Markov chain of a random walk on a whole graph: the constants of every node, and simulation of whole paths."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import log
 from typing import Literal
 
 import networkx as nx
 import numpy as np
 
 from decentral.errors import ConfigError, suggest_name
+from decentral.topology.schedule import TopologySchedule
 from decentral.topology.topology import Topology
 from decentral.topology.walks import walk_steps
 from decentral.topology.walks.random_walk import KERNELS, Neighborhood, Walk, derive_path_key
@@ -16,6 +18,9 @@ from decentral.topology.walks.walk_steps import Floats, Integers
 
 TOLERANCE = 1e-9
 """Largest relative difference at which a target counts as proportional to the degrees."""
+
+_LOG_LAZINESS = log(0.5)
+"""On a changing graph, a hop is accepted half as often. On matchings it would else always be, along one fixed cycle."""
 
 Target = Literal["uniform", "degree"] | Sequence[float] | Floats
 
@@ -30,6 +35,7 @@ class Chain:
     neighbors: Integers  # (A,) ascending at each node
     widths: Floats  # (A,) w_ij
     log_rates: Floats  # (A,) log r_ij
+    turns: TopologySchedule | None = field(default=None, repr=False)  # if each has only some of these edges
 
     @property
     def n(self) -> int:
@@ -54,11 +60,22 @@ class Chain:
         """Return x before the first visit, `(n,)`: fake visits in the proportions of the target, so that K[x] = P."""
         return np.asarray(self.walk.fake_visits * self.n * self.target)
 
-    def neighborhood(self, node: int) -> Neighborhood:
-        """Return the constants of the walk at `node`."""
-        own = slice(self.starts[node], self.starts[node + 1])
-        log_target = np.append(self.log_target[self.neighbors[own]], self.log_target[node])
-        return Neighborhood(self.walk, node, self.neighbors[own], self.widths[own], self.log_rates[own], log_target)
+    def neighborhood(self, node: int, turn: int = 0) -> Neighborhood:
+        """Return the constants of the walk at `node` in a turn.
+
+        A changing graph has the Metropolis kernel of the turn's own edges and degrees, so each turn keeps the target.
+        """
+        if self.turns is None:
+            own = slice(self.starts[node], self.starts[node + 1])
+            neighbors, widths, log_rates = self.neighbors[own], self.widths[own], self.log_rates[own]
+        else:
+            matrix = self.turns.matrix(turn)
+            neighbors = np.array(matrix.row(node).to, dtype=np.int64)
+            degree_ratios = np.array([len(neighbors) / len(matrix.row(j).to) for j in neighbors.tolist()])
+            log_ratios = self.log_target[neighbors] - self.log_target[node] + np.log(degree_ratios)
+            widths, log_rates = np.ones(len(neighbors)), np.minimum(log_ratios, 0.0) + _LOG_LAZINESS
+        log_target = np.append(self.log_target[neighbors], self.log_target[node])
+        return Neighborhood(self.walk, node, neighbors, widths, log_rates, log_target)
 
     def simulate_path(self, seed: int, token: int, visits: int) -> Integers:
         """Return the nodes `(visits,)` that a token visits if it starts with the initial counts."""
@@ -95,6 +112,27 @@ def build_chain(graph: nx.Graph, walk: Walk, target: Target | None = None) -> Ch
     log_shares = np.log(shares)
     log_rates = log_shares[neighbors] - np.repeat(log_shares, np.diff(starts))
     return Chain(walk, target_weights / target_weights.sum(), starts, neighbors, widths, log_rates)
+
+
+def build_token_chain(topology: Topology, walk: Walk, target: Target | None = None) -> Chain:
+    """Build the chain of a run's tokens, which follow the edges of each turn; the arguments are as in `build_chain`.
+
+    Raises:
+        ConfigError: as there and in `build_walk_graph`, or the walk has no form for this changing graph.
+    """
+    chain = build_chain(build_walk_graph(topology, walk.kernel), walk, target)
+    if topology.schedule.period == 1:
+        return chain
+    if topology.schedule.kind != "symmetric":
+        raise ConfigError(
+            f"{topology.name} has turns whose mixing matrix is not symmetric, as with one-way links; a walk needs both "
+            "directions of an edge in the same turn, such as schedule: matchings"
+        )
+    if walk.requires == "previous node":
+        raise ConfigError(
+            f"kernel {walk.kernel} has no target on {topology.name}, which changes; use kernel metropolis"
+        )
+    return replace(chain, turns=topology.schedule)
 
 
 def build_walk_graph(topology: Topology, kernel: str) -> nx.Graph:
