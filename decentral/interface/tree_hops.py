@@ -20,3 +20,4 @@ class TreeHops(Effect[None]):
     stages: Sequence[Stage[Tensor]]
     packing: Packing
     sizes: tuple[int, ...]  # bytes of the vectors that travel along the trees, one after the other
+    bytes_sent: int  # by this node

@@ -28,7 +28,7 @@ def time_codec(matrix: Matrix, bits: int, repetitions: int) -> dict[str, float]:
     pieces = [piece for hop in routes.hops for chunk in hop.sums for piece in routes.list_pieces(chunk)]
     table = PieceTable(routes.slots, pieces, TREE_CODES[bits], 1, CPU)
     source = torch.randn(matrix.size)
-    norms = torch.zeros(routes.norm_buffer, dtype=torch.uint8)
+    norms = torch.zeros(routes.norm_bytes, dtype=torch.uint8)
     messages = torch.zeros(routes.sizes[1], dtype=torch.uint8)
     errors = torch.zeros(matrix.size * has_error_feedback(bits))
     gradient = torch.zeros_like(source)

@@ -33,6 +33,7 @@ from decentral.compression.trees.block_codes import FEWEST_BITS, WholeBits
 from decentral.compression.trees.masks import Masks, Weights
 from decentral.compression.trees.matrix import Matrix
 from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.routes import count_vector_bytes
 from decentral.config.options import Internal
 from decentral.config.resolved_methods import given
 from decentral.interface.algorithm import RunData
@@ -122,9 +123,8 @@ class TreeAllReduce(PlainStep):
         matrices = tuple(Matrix.of_shape(block.shape) for block in layout)
         key = (matrices, peer.node, routes, gradient.device)
         if key not in self._plans:
-            self._plans[key] = plan.BucketPlan(
-                matrices, routes.packing, peer.node, self.simulated_bits, peer.nodes, gradient.device
-            )
+            place = routes.packing, peer.node, self.simulated_bits, peer.nodes, gradient.device
+            self._plans[key] = plan.BucketPlan(matrices, *place, has_collective=routes.packing.has_all_stars)
         bucket = self._plans[key]
         memory = state.memory
         if self.simulated_choice and memory.chosen_bits != self.simulated_bits:
@@ -139,9 +139,10 @@ class TreeAllReduce(PlainStep):
         begin = bucket.prepare(range(len(layout)), weights, memory, count, self._find_masks(peer.node, memory))
         average = begin(values, None)
         sizes = tuple(size for each in bucket.routes for size in each.sizes)
-        await TreeHops(average.list_stages(), routes.packing, sizes)
+        await TreeHops(average.list_stages(), routes.packing, sizes, bucket.bytes_sent)
         if average.mask_bytes:
-            await TreeHops(average.list_mask_stages(), routes.packing, (average.mask_bytes,))
+            sent = count_vector_bytes(routes.packing, peer.node, average.mask_bytes)
+            await TreeHops(average.list_mask_stages(), routes.packing, (average.mask_bytes,), sent)
         gradient.copy_(values)
 
     def _find_masks(self, node: int, memory: TreeMemory) -> Masks:

@@ -43,9 +43,7 @@ class BucketProgram:
         self.routes = routes
         self._has_own_collective = has_collective and not shares_collective
         self._block_stars = BlockStars(routes.parts, routes.node, routes.block_bytes) if has_collective else None
-        self._norms: ByteHops | ByteStars = ByteHops(routes.norm_hops, routes.norm_buffer, routes.sizes[0])
-        if has_collective:
-            self._norms = ByteStars(routes.packing, routes.node, routes.sizes[0])
+        self._norms = _plan_vector(routes, routes.sizes[0], has_collective=has_collective)
         by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
         self._piece_spans = [*pairwise(accumulate(map(len, by_hop), initial=0))]
         pieces = [piece for hop_pieces in by_hop for piece in hop_pieces]
@@ -103,17 +101,12 @@ class BucketProgram:
         sizes = [*map(len, parts)]
         nbytes = sum(sizes)
         if nbytes not in self._union_plans:
-            self._union_plans[nbytes] = self._plan_union(nbytes)
+            # Another shard may have no mask, and would not join a collective.
+            self._union_plans[nbytes] = _plan_vector(self.routes, nbytes, has_collective=self._has_own_collective)
         plan = self._union_plans[nbytes]
         buffer = parts[0].new_empty(plan.buffer_bytes)
         union = torch.cat([*parts], out=buffer[:nbytes])
         return union.split_with_sizes(sizes), plan.list_stages(buffer, _take_union)
-
-    def _plan_union(self, nbytes: int) -> "ByteHops | ByteStars":
-        routes = self.routes
-        if self._has_own_collective:  # another shard may have no mask, and would not join the collective
-            return ByteStars(routes.packing, routes.node, nbytes)
-        return ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes), nbytes)
 
 
 class ByteHops(NamedTuple):
@@ -134,6 +127,12 @@ class ByteHops(NamedTuple):
         view = partial(_view_spans, buffer, unit_bytes=1)
         stages = [Stage(partial(combine_chunks, hop.sums), view(hop.sends), view(hop.receives)) for hop in self.hops]
         return [*stages[:-1], stages[-1]._replace(result=[buffer[: self.nbytes]])]
+
+
+def _plan_vector(routes: BucketRoutes, nbytes: int, *, has_collective: bool) -> ByteHops | ByteStars:
+    if has_collective:
+        return ByteStars(routes.packing, routes.node, nbytes)
+    return ByteHops(*plan_byte_hops(routes.packing, routes.node, nbytes), nbytes)
 
 
 def take_maxima(own: Tensor, received: Tensor) -> None:

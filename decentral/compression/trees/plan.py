@@ -31,6 +31,7 @@ class BucketPlan:
 
     Attributes:
         routes: of each average.
+        bytes_sent: by this node in a step, without masks.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class BucketPlan:
         else:
             self.routes = [BucketRoutes(matrices, packing, node, int(bits))]
             self._program = BucketProgram(self.routes[0], terms, device, **collectives)
+        self.bytes_sent = sum(routes.bytes_sent for routes in self.routes)
 
     def prepare(
         self, numbers: Sequence[int], weights: Sequence[Weights], memory: TreeMemory, count: StepCount, masks: Masks
@@ -77,8 +79,10 @@ class BucketPlan:
 
 def count_bytes_sent(matrices: Sequence[Matrix], packing: Packing, node: int, bits: float) -> int:
     """Return the bytes that a node sends in one step of a bucket."""
-    plan = BucketPlan(matrices, packing, node, bits, 1, torch.device("cpu"))
-    return sum(routes.bytes_sent for routes in plan.routes)
+    if is_factorized(bits):
+        routes = FactorMessages.of_bucket(matrices, bits, is_batched=False).plan_routes(packing, node)
+        return sum(each.bytes_sent for each in routes)
+    return BucketRoutes(matrices, packing, node, int(bits)).bytes_sent
 
 
 def prepare_averages(bits: float, like: Tensor) -> None:

@@ -9,12 +9,15 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+import numpy as np
+from numpy.typing import ArrayLike
+
 from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
 from decentral.compression.trees.header import count_header_bytes
 from decentral.compression.trees.matrix import Matrix
 from decentral.primitives.pieces import Piece, Slot
 from decentral.primitives.quantizer import BLOCK
-from decentral.topology.trees.hops import Chunk, Hop, divide_among_trees, place_parts, plan_byte_hops, plan_hops
+from decentral.topology.trees.hops import Chunk, divide_among_trees, place_parts, plan_hops
 from decentral.topology.trees.packing import Packing
 
 _GOLDEN_RATIO = 0.6180339887498949
@@ -75,9 +78,9 @@ class BucketRoutes:
         blocks = [sum(bounds[tree + 1] - bounds[tree] for bounds in self._shares) for tree in trees]
         self.parts = place_parts(packing, node, blocks)
         self.sizes = (self.norm_bytes * sends_norms, sum(blocks) * self.block_bytes)
-        self.norm_hops, self.norm_buffer = plan_byte_hops(packing, node, self.sizes[0])
         self.hops, self.block_buffer = plan_hops(packing, node, self.parts, self.block_bytes)
-        self.bytes_sent = _count_sent(self.norm_hops) + _count_sent(self.hops) * self.block_bytes
+        self.bytes_sent = count_vector_bytes(packing, node, self.sizes[0])
+        self.bytes_sent += _count_sent(packing, node, blocks) * self.block_bytes
 
     def list_pieces(self, chunk: Chunk) -> list[Piece]:
         """Return the parameters' blocks in a chunk."""
@@ -106,10 +109,12 @@ def locate_norms(matrices: Sequence[Matrix]) -> list[int]:
     return [*accumulate((matrix.norm_bytes for matrix in matrices), initial=count_header_bytes(len(matrices)))]
 
 
-def count_union_bytes(packing: Packing, node: int, nbytes: int) -> int:
-    """Return the bytes that a node sends in the stages of `list_union_stages`, for vectors of so many bytes."""
-    return _count_sent(plan_byte_hops(packing, node, nbytes)[0])
+def count_vector_bytes(packing: Packing, node: int, nbytes: int) -> int:
+    """Return the bytes that a node sends in the all-reduce of a vector of bytes, such as the norms or a mask."""
+    return _count_sent(packing, node, np.diff(divide_among_trees(packing, nbytes)))
 
 
-def _count_sent(hops: Sequence[Hop]) -> int:
-    return sum(stop - start for hop in hops for _, start, stop in hop.sends)
+def _count_sent(packing: Packing, node: int, sizes: ArrayLike) -> int:
+    """A node sends each tree's part once to each of its neighbors in that tree."""
+    degrees = (packing.parents[:, node] >= 0) + (packing.parents == node).sum(1)
+    return int(degrees @ sizes)

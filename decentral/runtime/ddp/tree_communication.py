@@ -13,7 +13,7 @@ from decentral.algorithms.centralized.tree_allreduce import TreeAllReduceState, 
 from decentral.compression.trees.bit_choice import AUTO, BitSetting
 from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.memory import TreeMemory
-from decentral.compression.trees.routes import count_union_bytes
+from decentral.compression.trees.routes import count_vector_bytes
 from decentral.config.options import method_section
 from decentral.interface.peer import Layout
 from decentral.patches.lazy_dynamo import exclude_from_compilation
@@ -96,7 +96,7 @@ class TreeCommunication(DDPCommunication):
         """Return what one average sends for the masks that have been found so far."""
         place = self.trees.place
         nbytes = sum(self.trees.masks.sizes.values()) * place.ranks_per_node
-        return nbytes and count_union_bytes(place.packing, place.node, nbytes)
+        return nbytes and count_vector_bytes(place.packing, place.node, nbytes)
 
     def _count_average_bytes(self) -> int:
         bits = self.trees.meter.bits

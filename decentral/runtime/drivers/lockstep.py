@@ -5,7 +5,6 @@ of nodes, and so on until all steps have ended. A message is received by the exc
 that sent it, as with the header of a real frame.
 """
 
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -48,6 +47,7 @@ from decentral.runtime.drivers.driver import (
     resolve_members,
 )
 from decentral.runtime.drivers.joint_mixing import JointMixing
+from decentral.runtime.drivers.simulated_hops import run_stage
 from decentral.runtime.drivers.simulated_messages import ReceivedPayload, SimulatedMessages, poison_
 from decentral.runtime.transport.frames import count_frame_bytes
 from decentral.runtime.transport.payload_checks import check_alike, check_untouched, copy_views, versions
@@ -337,21 +337,15 @@ class LockstepDriver(Simulator):
         return {node: dict(copies) for node in payloads}
 
     def _answer_hops(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
-        """Run the stages of a tree all-reduce once all nodes have asked, and copy each message to its receiver."""
-        programs = {node: effect.stages for node, effect in waiting.items() if isinstance(effect, TreeHops)}
-        if len(programs) < len(self.hosted_nodes):
+        """Run the stages of a tree all-reduce once all nodes have asked."""
+        asked = {node: effect for node, effect in sorted(waiting.items()) if isinstance(effect, TreeHops)}
+        if len(asked) < len(self.hosted_nodes):
             return {}
-        for stages in zip(*programs.values(), strict=True):
-            in_flight: dict[tuple[int, int], deque[Tensor]] = defaultdict(deque)
-            for node, stage in zip(programs, stages, strict=True):
-                stage.compute()
-                for receiver, message in stage.sends:
-                    in_flight[node, receiver].append(message)
-                    self.bytes_sent[node] += message.nbytes
-            for node, stage in zip(programs, stages, strict=True):
-                for sender, message in stage.receives:
-                    message.copy_(in_flight[sender, node].popleft())
-        return dict.fromkeys(programs)
+        for stages in zip(*(effect.stages for effect in asked.values()), strict=True):
+            run_stage(stages)
+        for node, effect in asked.items():
+            self.bytes_sent[node] += effect.bytes_sent
+        return dict.fromkeys(asked)
 
     def _mark_for_poison(self, *answered: Tensor) -> None:
         if self._poison:
