@@ -598,6 +598,14 @@ def test_graphs_are_listed_without_torch_and_shown_without_matplotlib() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked
+def test_a_report_is_written_without_torch() -> None:
+    modules = "page", "joint_report", "terminal_table"
+    assert "torch" not in loaded_by("".join(f"import decentral.experiment.report.{name}\n" for name in modules))
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     """`launch FILE` checks the options of `algorithm:`, which a method's class declares, and that needs torch."""
     loaded = loaded_by(run_as("launch", "quickstart", "--with", "slurm", "--dry-run"))

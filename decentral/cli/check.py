@@ -85,5 +85,7 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
     except RefusedMethodsError as error:
         if any(main_label in refusal.labels for refusal in error.refusals):
             raise
-        raise RefusedMethodsError(error.refusals, "`decentral speedup` only: train accepts this file") from error
+        raise RefusedMethodsError(
+            error.refusals, "this stops `decentral speedup`, but not `train`, which runs the main method alone"
+        ) from error
     return prepared

@@ -126,7 +126,10 @@ Vary = Annotated[
 Plot = Annotated[
     list[str] | None,
     typer.Option(
-        "--plot", metavar="RESULT", help="Also plot this result against each swept key, such as bytes_to_target."
+        "--plot",
+        metavar="RESULT",
+        help="Also plot this: in a sweep a result against each key, such as bytes_to_target; "
+        "else a curve against rounds, bytes and time, such as loss or test_loss.",
     ),
 ]
 Tune = Annotated[bool, typer.Option("--tune", help="First tune each method's settings, as `tune:` in FILE specifies.")]

@@ -26,7 +26,7 @@ def report(
     Runs that differ only in their seeds are pooled. The folder `report-files` gets the tables as CSV and LaTeX, and the
     plots as PDF.
     """
-    from decentral.experiment.report.joint_report import is_sweep, read_joint_report, write_single_files
+    from decentral.experiment.report.joint_report import is_sweep, read_joint_report
     from decentral.experiment.report.joint_table import read_joint_comparison
     from decentral.experiment.script_comparison.document import DOCUMENT_FILE, read_script_comparison
 
@@ -34,13 +34,12 @@ def report(
         joint = read_joint_report(runs)
         by_folder = {} if joint.sweep else {"methods": read_joint_comparison(runs).to_document()}
         print_joint_report(joint, joint.write(plot or ()), json, **by_folder)
+    elif not (runs[0] / DOCUMENT_FILE).exists():
+        report_comparison(runs[0], json, plot or ())
     elif plot:
-        raise ConfigError(f"found --plot for {runs[0]}, which varies no key; give a sweep or several comparisons")
-    elif (runs[0] / DOCUMENT_FILE).exists():
-        report_script_comparison(read_script_comparison(runs[0]), runs[0], json)
+        raise ConfigError(f"found --plot for {runs[0]}, which compares a script and has no curves; omit it")
     else:
-        write_single_files(runs[0])
-        report_comparison(runs[0], json)
+        report_script_comparison(read_script_comparison(runs[0]), runs[0], json)
 
 
 def print_joint_report(joint: "JointReport", page: Path, json: bool, **more: Any) -> None:

@@ -1,6 +1,7 @@
 """`decentral speedup FILE`: compare all methods of an experiment with centralized training."""
 
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -137,7 +138,7 @@ def _refuse_when_simulated(options: dict[str, object]) -> None:
         raise ConfigError(f"{' '.join(given)} with --simulated, which starts no processes; omit one of them")
 
 
-def report_comparison(folder: Path, json: bool) -> None:
+def report_comparison(folder: Path, json: bool, plots: Sequence[str] = ()) -> None:
     """Write the report of a finished comparison, and print its table or document."""
     from decentral.experiment.report.headline import build_verdict
     from decentral.experiment.report.page import write_report
@@ -149,7 +150,7 @@ def report_comparison(folder: Path, json: bool) -> None:
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.reading import read_comparison
 
-    page = write_report(folder)
+    page = write_report(folder, plots)
     comparison = read_comparison(folder / COMPARISON_FILE)
     verdict = build_verdict(comparison)
     if json:

@@ -86,13 +86,8 @@ class SearchResult:
 
     def __str__(self) -> str:
         """Explain the choice of gamma in a few words."""
-        best = min(self.trials, key=lambda trial: trial.rate)
-        above = [trial for trial in self.trials if trial.gamma > best.gamma]
-        larger = f", {above[-1].gamma:.3g} {above[-1].outcome}" if above else ""
-        scaled = (
-            (f"; scaled by {self.scale:.3g} to the fraction of the whole model that is sent") if self.scale != 1 else ""
-        )
-        return f"best of {len(self.trials)} tried: {best.gamma:.3g} {best.outcome}{larger}{scaled}"
+        scaled = f", times {self.scale:.3g} since less of the real model is sent" if self.scale != 1 else ""
+        return f"of {len(self.trials)} values tried, it made simulated nodes agree fastest{scaled}"
 
 
 def find_consensus_step(graph: Topology, compression: CompressorSpec, space: Space) -> SearchResult:

@@ -306,6 +306,8 @@ class Experiment(Section):
     with `nodes`: strong scaling divides this file's global batch among the nodes, and weak scaling keeps `batch_size`
     per node. To change several keys together, list *cases* under a name of your choice: `problem: [{case: digits, data:
     digits, target: 0.9}, {case: MNIST, data: mnist-5k, target: 0.8}]`."""
+    skip: list[str] = Field([], exclude=True)
+    """Labels of the methods that are left out. A sweep gives a cell those that do not run on its graph."""
     transport: Annotated[Transport, NameShorthand] = Transport()
     clock: Annotated[Clock | None, NetworkShorthand] = None
     """Time model of simulated runs, which are untimed by default; real processes use wall-clock time. A plain string is

@@ -111,7 +111,7 @@ def _validate_tree(tree: dict[str, Any], document: Document, path: Path | None) 
         experiment = _validate_with_optional_topology({"name": _name_from(path), **tree})
     except ValidationError as error:
         raise to_config_error(document, extract_faults(error, folder)) from error
-    values = experiment.model_dump() | {"sweep": experiment.sweep}
+    values = experiment.model_dump() | {"sweep": experiment.sweep, "skip": experiment.skip}
     faults = [*_find_misread_values(tree, values), *_find_unindented_names(tree)]
     faults += _find_contradictions(experiment)
     if faults:

@@ -11,7 +11,7 @@ from decentral.config.algorithms import SGD_RATE
 from decentral.config.local_training import LocalTraining
 from decentral.config.participation import Participation
 from decentral.config.user_code import allow_imports
-from decentral.errors import DecentralError
+from decentral.errors import ConfigError, DecentralError
 
 NO_PAPER = "(no paper)"
 """Ends the label of a combination that is not published."""
@@ -124,7 +124,11 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
         )
         for index, entry in enumerate(entries)
     ]
-    return [replace(method, label=label) for method, label in zip(resolved, _build_labels(resolved), strict=True)]
+    labeled = zip(resolved, _build_labels(resolved), strict=True)
+    kept = [replace(method, label=label) for method, label in labeled if label not in experiment.skip]
+    if not kept:
+        raise ConfigError("found the labels of all methods; leave one to run", ("skip",))
+    return kept
 
 
 def has_survival(experiment: Experiment, method: ResolvedMethod) -> bool:

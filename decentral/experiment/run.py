@@ -50,7 +50,7 @@ from decentral.experiment.preparation.simulated_driver import build_simulated_dr
 from decentral.experiment.preparation.simulator_setup import open_event_log
 from decentral.experiment.preparation.stragglers import find_cpu_share
 from decentral.experiment.preparation.vectorization import choose_pass_nodes
-from decentral.experiment.results.run_folder import save_model
+from decentral.experiment.results.model_files import save_model
 from decentral.experiment.results.summary import find_target
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.scoring.batch_meter import BatchMeter

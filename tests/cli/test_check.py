@@ -59,7 +59,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     costs = {"stragglers": [biased], "batch_sizes": [rule]}
     costs["situation_skewed_data"] = [biased.replace("async-sgd", "fedbuff")]
     costs["five_families"] = [  # on its slow lines, these two need fewer bytes than their papers send
-        "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=False",
+        "decentral: qg-dsgdm updates the weights by its own rule; from your SGD it takes momentum=0.9, nesterov=False",
         "decentral: no paper describes qg-dsgdm with compression=bf16 and every=24, so no proof covers it",
         "decentral: no paper describes sa-srrw with compression=bf16 and every=12, so no proof covers it",
     ]
@@ -72,13 +72,15 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     costs["two_sites"] = [
         "decentral: ./two_sites.csv: bandwidth 1 to 100 Mbit/s, from `bandwidth`; latency 0 to 10 ms, from `latency`",
         "decentral: no paper describes choco with overlap=3, so no proof covers it",
-        "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.5, nesterov=False",
+        "decentral: qg-dsgdm updates the weights by its own rule; from your SGD it takes momentum=0.5, nesterov=False",
         "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48 and overlap=32, so no proof covers "
         "it",
         "decentral: no paper describes sa-srrw with compression=bf16 and every=60, so no proof covers it",
     ]
     costs["scaling"] = costs["five_families"][:1]
-    costs["paper_momentum_small"] = ["decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=True"]
+    costs["paper_momentum_small"] = [
+        "decentral: qg-dsgdm updates the weights by its own rule; from your SGD it takes momentum=0.9, nesterov=True"
+    ]
     costs["paper_saturation"] = [
         "decentral: targets of quadratic_problems:draw_noisy_problem are read as numbers to predict"
     ]
@@ -233,7 +235,10 @@ def test_the_baselines_of_a_file_with_survive_run_without_it(decentral: Command,
             "NCCL receives only from a specified rank; use",
         ),
         (["checkpoint={every_s: 1}"], "dsgd ring runs for a number of rounds, so set `every`"),
-        (["compare=[{topology: rnig}]"], "'ring'? (`decentral speedup` only: train accepts this file)"),
+        (
+            ["compare=[{topology: rnig}]"],
+            "'ring'? (this stops `decentral speedup`, but not `train`, which runs the main method alone)",
+        ),
         (["topology=auto", "transport.emulate=[1mbit, 2mbit]"], "transport.emulate.rates: found a list of 2"),
         (["topology=auto", "clock={rates: [1mbit, 2mbit]}"], "clock.rates: found a list of 2"),
     ],

@@ -56,7 +56,10 @@ def test_an_error_of_optimizer_or_model_hides_no_graph(decentral: Command, five:
 
 def test_refusals_of_compared_methods_say_that_train_runs(decentral: Command, five: str) -> None:
     refused = decentral("check", five, "-s", "algorithm=sgp")
-    assert "4 methods cannot run (`decentral speedup` only: train accepts this file)" in refused.err
+    assert (
+        "4 methods cannot run (this stops `decentral speedup`, but not `train`, which runs the main method alone)"
+        in refused.err
+    )
 
 
 @pytest.mark.parametrize("command", ["simulate", "train"])

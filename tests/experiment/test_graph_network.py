@@ -209,11 +209,12 @@ def test_a_comparison_names_the_baselines_that_leave_the_graph_and_the_key(tmp_p
     comparison, document, page = compare(list_bridge([1, 4]), tmp_path)
     assert list_network_lines(comparison) == [
         "virtual links: all pairs, 1 to 100 Mbit/s, 1 ms one way",
-        "allreduce uses pairs that barbell lacks; `clock.network: graph` routes all traffic over its edges.",
+        "allreduce sends between nodes that are not neighbors in the graph barbell; "
+        "`clock.network: graph` routes all traffic over its edges.",
     ]
     assert [method["pairs"] for method in document["methods"]] == ["edges", "other pairs"]
     assert {"between": [1, 4], "rate_bit_s": 1e6, "latency_s": 0.001} in document["links"]["edges"]
-    for text in ("<code>clock.network: graph</code>", "on pairs that barbell lacks", "1 Mbit/s (1)", "100 Mbit/s (6)"):
+    for text in ("<code>clock.network: graph</code>", "not neighbors in barbell", "1 Mbit/s (1)", "100 Mbit/s (6)"):
         assert text in page
 
 

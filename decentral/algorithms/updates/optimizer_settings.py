@@ -45,4 +45,4 @@ def check_settings(method: Algorithm, name: str, kinds: tuple[type[Optimizer], .
                 f"found {key}={value} in the optimizer, and {getattr(method, key)} in `algorithm`; omit one of them"
             )
     taken = ", ".join(f"{key}={value}" for key, value in options.items())
-    return f"{name} steps in place of {type(optimizer).__name__}, with its {taken}"
+    return f"{name} updates the weights by its own rule; from your {type(optimizer).__name__} it takes {taken}"

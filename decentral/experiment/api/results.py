@@ -2,7 +2,7 @@
 
 import warnings
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from functools import cached_property
 from html import escape
@@ -29,7 +29,7 @@ from decentral.experiment.report import tables
 from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.estimates import RATIOS, name_ends, read_estimate
-from decentral.experiment.report.figures import COLORS, TITLES, Measurement, Series, draw_curves
+from decentral.experiment.report.figures import COLORS, Measurement, Series, check_measured, draw_curves
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.progress import format_evaluation
 from decentral.experiment.report.scopes import AVERAGED_MODEL, CLOCKS, MEAN_OF_NODES
@@ -90,7 +90,6 @@ class RunResult:
         was not measured is NaN, and a curve that was never measured is omitted.
         """
         curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
-        curves["loss"] = np.array([row.loss for row in self.evaluations], dtype=float)
         curves["moved_units"] = np.array([row.moved_units for row in self.evaluations], dtype=float)
         for key in NODE_CURVES:
             if any(getattr(row, key) is not None for row in self.evaluations):
@@ -118,7 +117,7 @@ class RunResult:
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
         """Plot one curve against another; by default the accuracy, or the test loss if there are no classes.
 
-        `x` and `y` are keys of `curves`, but `loss`, `moved_units` and the per-node curves cannot be plotted.
+        `x` and `y` are keys of `curves`, but `moved_units` and the per-node curves cannot be plotted.
 
         Raises:
             ConfigError: there is no such curve.
@@ -317,9 +316,12 @@ class ComparisonResult:
         target = self.document.target if y == self.document.score else None
         return _draw(read_series(self.folder, self.document), x, y, target)
 
-    def write_report(self) -> Path:
-        """Write the comparison's page `report.html` with all tables, curves and graphs, and return its path."""
-        return write_report(self.folder)
+    def write_report(self, plot: Sequence[str] = ()) -> Path:
+        """Write `report.html` and the folder `report-files`, and return the path of the page.
+
+        `plot` names further curves to plot against rounds, bytes and time, such as `loss`.
+        """
+        return write_report(self.folder, plot)
 
     def __repr__(self) -> str:
         with redirect_stdout(StringIO()) as text:
@@ -345,8 +347,5 @@ def _format_html_row(texts: list[str]) -> str:
 
 def _draw(series: list[Series], x: str, y: str, target: float | None) -> Picture:
     """Draw the quantity `y` against `x`; raise ConfigError if one of them was not measured."""
-    measured = [key for key in TITLES if any(np.isfinite(method.values[key]).any() for method in series)]
-    for name in (x, y):
-        if name not in measured:
-            raise ConfigError(f"found no curve {name!r}; there are {', '.join(measured)}")
+    check_measured(series, x, y)
     return draw_curves(series, x, y, target=target)

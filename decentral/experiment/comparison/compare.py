@@ -37,14 +37,13 @@ from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
 from decentral.experiment.results.inputs import Inputs
 from decentral.experiment.results.method_result import MethodResult, SeedResult
+from decentral.experiment.results.model_files import save_averaged_model, save_model
 from decentral.experiment.results.recorded_encoding import save_encoding
 from decentral.experiment.results.run_folder import (
     MetricsWriter,
     collect_versions,
     method_folder_name,
     read_network,
-    save_averaged_model,
-    save_model,
     summarize_topology,
     write_json,
     write_run_description,

@@ -3,6 +3,7 @@
 Each cell runs as `decentral sweep ... --cell INDEX`, whether this machine's workers start it or a job array does.
 """
 
+import json
 import sys
 from collections.abc import Sequence
 from contextlib import closing
@@ -30,6 +31,7 @@ from decentral.experiment.sweep.cells import Cell, list_cells
 from decentral.experiment.sweep.folder import CELLS_FOLDER, PlannedCell, SweepFolder, hold_lock
 from decentral.experiment.sweep.parallelism import find_parallel_keys, name_curves
 from decentral.experiment.sweep.stale_cells import list_cells_to_run
+from decentral.experiment.sweep.unfit_methods import list_unfit_methods
 from decentral.experiment.sweep.workers import Devices, Work, count_devices, run_all
 from decentral.experiment.tasks.task import build_task
 from decentral.runtime.launch.launchers.detection import detect_launcher
@@ -157,7 +159,8 @@ def _conclude(folder: SweepFolder, cell: PlannedCell, exit_code: int) -> str:
     """Return how a cell's process has ended, and record that if the process could not."""
     outcome = folder.read_outcome(cell)
     if outcome is not None:
-        return "finished" if outcome.failure is None else f"failed: {outcome.failure}"
+        without = f", without {', '.join(each.name for each in outcome.unfit)}" if outcome.unfit else ""
+        return f"finished{without}" if outcome.failure is None else f"failed: {outcome.failure}"
     ending = f"signal {-exit_code}" if exit_code < 0 else f"exit code {exit_code}"
     failure = f"its process ended with {ending}; see {folder.locate_log(cell)}"
     folder.write_outcome(cell, 128 - exit_code if exit_code < 0 else exit_code or 1, failure)
@@ -186,6 +189,8 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
     overrides = [*request.overrides, *cells[index].overrides]
     if request.simulated and cells[index].experiment.vectorize is None:
         overrides.append("vectorize=true")
+    if unfit := list_unfit_methods(cells[index].experiment, simulated=request.simulated):
+        overrides.append(f"skip={json.dumps([*cells[index].experiment.skip, *(each.name for each in unfit)])}")
     if folder.plan.has_earlier_defaults:  # so that the cell runs as the finished ones did
         adopt_run_folder(folder.locate_comparison(cell), format_start(has_earlier_defaults=True), resumes=True)
     compare = simulate_speedup if request.simulated else measure_speedup
@@ -198,9 +203,9 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
         raise
     if not reports:
         return None
-    folder.write_outcome(cell)
+    folder.write_outcome(cell, unfit=unfit)
     if request.simulated or not has_local_data(cells[index].experiment):
-        folder.write_outcome(cell, noise=_find_noise(folder, cells, index))
+        folder.write_outcome(cell, unfit=unfit, noise=_find_noise(folder, cells, index))
     return folder
 
 

@@ -252,7 +252,7 @@ def prepare(
     """
     if shared and method.nodes is not None and len(shared.shards) != method.nodes:
         shared = None  # its samples are split among another number of nodes
-    experiment, method, local, plan = _plan_without_data(experiment, method, seed)
+    experiment, method, local, plan = plan_without_data(experiment, method, seed)
     algorithm = plan.algorithm
     topology = plan.topology
     schedule = TrainingSchedule(
@@ -354,7 +354,7 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> str | None:
     return None
 
 
-class _PlannedMethod(NamedTuple):
+class PlannedMethod(NamedTuple):
     """The parts of a run that need neither data nor a model."""
 
     experiment: Experiment  # reduced to the nodes that the method uses
@@ -363,7 +363,7 @@ class _PlannedMethod(NamedTuple):
     plan: NodePlan
 
 
-def _plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int) -> _PlannedMethod:
+def plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int) -> PlannedMethod:
     """Build and check the parts of a run that need neither data nor a model."""
     if method.nodes is not None:
         experiment = keep_first_nodes(experiment, method.nodes)
@@ -371,7 +371,7 @@ def _plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int
         experiment = experiment.without_survival()
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)
-    return _PlannedMethod(experiment, method, local, _plan_method(experiment, method, local, seed))
+    return PlannedMethod(experiment, method, local, _plan_method(experiment, method, local, seed))
 
 
 def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
@@ -434,7 +434,7 @@ def prepare_all(
             runs.append(prepare_checked(method, task))
         except ConfigError as error:
             search = RefusalSearch(
-                plan=partial(_plan_without_data, experiment, seed=seed),
+                plan=partial(plan_without_data, experiment, seed=seed),
                 build_task=partial(build_task, experiment, seed, data=data),
                 prepare=prepare_checked,
             )
@@ -451,7 +451,7 @@ def prepare_main_method(
 
 def build_main_topology(experiment: Experiment) -> Topology | None:
     """Return the `experiment_topology` of `prepare_main_method`, without loading any data."""
-    _, method, _, plan = _plan_without_data(experiment, resolve_methods(experiment)[0], experiment.seeds[0])
+    _, method, _, plan = plan_without_data(experiment, resolve_methods(experiment)[0], experiment.seeds[0])
     return None if method.algorithm.centralized else plan.original_topology or plan.topology
 
 

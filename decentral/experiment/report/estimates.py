@@ -55,21 +55,27 @@ class EstimateRow:
     seeds: int
     estimates: Mapping[str, Estimate]
     is_limit: bool = False  # True for all-reduce on a free network, which is a reference and no method
+    unfit_reason: str = ""  # why the method does not apply here; the row then has no results
 
 
 @dataclass(frozen=True)
 class EstimateTable:
-    """The keys in which the points differ, the results that any row has, and the rows."""
+    """The keys in which the points differ, the results that any row has, and the rows.
+
+    The rows of methods that do not apply at a point stand apart, in `unfit_rows`.
+    """
 
     keys: list[str]
     columns: list[Column]
     rows: list[EstimateRow]
+    unfit_rows: Sequence[EstimateRow] = ()
 
     def to_records(self) -> list[dict[str, Any]]:
         """Return a dict for each row, with the ends of a range as `_min` and `_max`, of an interval `_low`, `_high`."""
         records = []
-        for row in self.rows:
+        for row in [*self.rows, *self.unfit_rows]:
             record = {**row.values, "method": row.method, "baseline": row.baseline, "seeds": row.seeds}
+            record |= {"does_not_apply": row.unfit_reason} if self.unfit_rows else {}
             for column in self.columns:
                 estimate = row.estimates.get(column.key, Estimate())
                 record |= {column.key: estimate.median, **name_ends(column.key, estimate)}

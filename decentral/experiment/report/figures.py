@@ -20,6 +20,7 @@ from matplotlib.collections import LineCollection
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
+from decentral.errors import ConfigError
 from decentral.experiment.report.quantities import (
     byte_unit,
     format_tick,
@@ -73,6 +74,7 @@ TITLES = {
     "metric": "{metric}",
     "error": "test error",
     "test_loss": "test loss",
+    "loss": "training loss",
     "objective": "training objective",
     "suboptimality": "suboptimality",
     "distance_to_optimum": "distance to the optimum",
@@ -88,6 +90,7 @@ TITLES = {
 LOG_SCALE_QUANTITIES = {
     "error",
     "test_loss",
+    "loss",
     "objective",
     "suboptimality",
     "distance_to_optimum",
@@ -109,7 +112,22 @@ def describe_model(quantity: str, measurement: Measurement) -> str:
     """Return whose model a quantity is of, such as `worst node`; empty if it is of none."""
     if quantity in ("accuracy", "metric", "error", "test_loss"):
         return measurement.model
+    if quantity == "loss":
+        return "last minibatches"
     return AVERAGED_MODEL if quantity in _OF_AVERAGED_MODEL else ""
+
+
+def check_measured(series: Sequence[Series], *quantities: str) -> None:
+    """Raise ConfigError if no method has values of one of some quantities."""
+    measured = list_measured(series)
+    for name in quantities:
+        if name not in measured:
+            raise ConfigError(f"found no curve {name!r}; there are {', '.join(measured)}")
+
+
+def list_measured(series: Sequence[Series]) -> list[str]:
+    """Return the keys of `TITLES` of which any method has values."""
+    return [key for key in TITLES if any(np.isfinite(method.values[key]).any() for method in series)]
 
 
 def _is_higher_better(series: Series, y: str) -> bool:

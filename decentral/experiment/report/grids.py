@@ -10,7 +10,7 @@ from decentral.experiment.report.network_texts import NETWORK_KEYS, join_names
 from decentral.experiment.report.quantities import QuantityFormat, format_ends, format_name, format_value, to_printable
 from decentral.experiment.report.tables import Cell
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
-from decentral.experiment.sweep.cells import format_setting
+from decentral.experiment.sweep.swept_values import format_setting
 
 MISSING = "\N{EN DASH}"
 RANGES = "Cells show the median and the range over the seeds."
@@ -64,10 +64,11 @@ def build_grids(table: EstimateTable) -> list[Grid]:
     """Return a grid for each result; without keys, a single one with a column for each result."""
     if table.keys:
         return [_build_grid(table, column) for column in table.columns]
-    rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.rows]
+    all_rows = [*table.rows, *table.unfit_rows]
+    rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in all_rows]
     legend = f"{RANGES} Ratios show a {CONFIDENCE:.0%} confidence interval instead, with {FEWEST_PAIRS} or more seeds."
     titles = [column.heading for column in table.columns]
-    return [Grid("results", "Results", legend, ["Method"], titles, rows, explains_dashes=False)]
+    return [Grid("results", "Results", legend, ["Method"], titles, rows, _explain_unfit(table), explains_dashes=False)]
 
 
 def describe_tied_keys(table: EstimateTable, key: str) -> str:
@@ -89,7 +90,7 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
     others = table.list_other_keys(across)
     cells: dict[tuple[str, ...], dict[str, Cell]] = {}
     titles: dict[str, None] = {}
-    for row in table.rows:
+    for row in [*table.rows, *table.unfit_rows]:
         title = format_values(row.values, [across])[0]
         titles[title] = None
         cells.setdefault((*format_values(row.values, others), format_name(row.method)), {})[title] = _format(
@@ -98,10 +99,18 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
     rows = [([*labels], [found.get(title, Cell(MISSING)) for title in titles]) for labels, found in cells.items()]
     legend = INTERVALS if column.key in RATIOS else RANGES
     heading = f"{column.heading}, by {to_printable(across)}{describe_tied_keys(table, across)}"
-    return Grid(column.key, heading, legend, [*map(to_printable, others), "Method"], [*titles], rows)
+    note = _explain_unfit(table) if column is table.columns[0] else ""
+    return Grid(column.key, heading, legend, [*map(to_printable, others), "Method"], [*titles], rows, note)
+
+
+def _explain_unfit(table: EstimateTable) -> str:
+    sentences = (f"{format_name(row.method)} does not apply: {row.unfit_reason}." for row in table.unfit_rows)
+    return to_printable(" ".join(dict.fromkeys(sentences)))
 
 
 def _format(row: EstimateRow, column: Column) -> Cell:
+    if row.unfit_reason:
+        return Cell("does not apply")
     return format_estimate(row.estimates.get(column.key, Estimate()), column.quantity)
 
 

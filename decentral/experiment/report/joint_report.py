@@ -6,7 +6,7 @@
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from markupsafe import Markup
 
 from decentral.errors import ConfigError
 from decentral.experiment.report.estimates import (
+    EstimateRow,
     EstimateTable,
     build_estimates,
     find_reference,
@@ -30,22 +31,22 @@ from decentral.experiment.report.network_texts import (
     join_names,
     list_network_lines,
 )
-from decentral.experiment.report.page import draw_main_curves, write_page
+from decentral.experiment.report.page import write_page
 from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.quantities import format_name, to_printable
 from decentral.experiment.report.saturation import Saturation, build_saturation_grids, find_saturations
 from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
-from decentral.experiment.report.series import read_series
 from decentral.experiment.report.standings import select_credible
 from decentral.experiment.report.sweep_verdict import build_sweep_verdict
 from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings, verify_inputs
 from decentral.experiment.results.reading import read_comparison
-from decentral.experiment.sweep.cells import SEED, format_setting
-from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, hold_lock
+from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, UnfitMethod, hold_lock
+from decentral.experiment.sweep.swept_values import SEED, format_setting
 from decentral.topology.drawing.picture import render_svg
 
 MOST_NETWORKS = 4
@@ -63,6 +64,7 @@ class JointReport:
         sweep: the name of the experiment if the comparisons are the cells of a sweep, and else empty.
         missing: why each of a sweep's cells has no result, by the cell's title.
         noises: the gradient noise that cells have estimated, by the title of their point.
+        unfit: the methods that do not apply, by the title of their point.
     """
 
     folder: Path
@@ -71,6 +73,7 @@ class JointReport:
     sweep: str = ""
     missing: Mapping[str, str] = field(default_factory=dict)
     noises: Mapping[str, float] = field(default_factory=dict)
+    unfit: Mapping[str, Sequence[UnfitMethod]] = field(default_factory=dict)
 
     @cached_property
     def joint(self) -> JointComparison:
@@ -81,9 +84,19 @@ class JointReport:
     def table(self) -> EstimateTable:
         """All results, with their ranges and intervals."""
         names = self.joint.list_names()
-        if self.sweep:
-            names = unify_names([point.comparison for point in self.points], names)
-        return build_estimates(self.points, names)
+        if not self.sweep:
+            return build_estimates(self.points, names)
+        cells: list[list[MethodResult | UnfitMethod]] = [[*point.comparison.methods] for point in self.points]
+        for methods, point in zip(cells, self.points, strict=True):
+            for method in self.unfit.get(point.title, ()):
+                methods.insert(method.place, method)
+        names = unify_names(cells, names)
+        unfit_rows = [
+            EstimateRow(point.values, renamed[method.name], method.baseline, 0, {}, unfit_reason=method.reason)
+            for point, renamed in zip(self.points, names, strict=True)
+            for method in self.unfit.get(point.title, ())
+        ]
+        return replace(build_estimates(self.points, names), unfit_rows=unfit_rows)
 
     @cached_property
     def saturations(self) -> list[Saturation]:
@@ -211,21 +224,24 @@ def is_sweep(folder: Path) -> bool:
 def _read_sweep(folder: SweepFolder) -> JointReport:
     points = []
     noises: dict[str, float] = {}
+    unfit: dict[str, Sequence[UnfitMethod]] = {}
     for cell in filter(folder.is_finished, folder.plan.cells):
         path = folder.locate_comparison(cell)
         comparison = read_comparison(path / COMPARISON_FILE)
         values = {key: value for key, value in cell.values.items() if key != SEED}
         title = ", ".join(f"{key}={format_setting(value)}" for key, value in values.items()) or "all seeds"
         points.append(Point(title, values, comparison, read_settings(path, comparison)))
-        if (outcome := folder.read_outcome(cell)) and outcome.noise is not None:
-            noises.setdefault(title, outcome.noise)
+        if outcome := folder.read_outcome(cell):
+            unfit.setdefault(title, outcome.unfit)
+            if outcome.noise is not None:
+                noises.setdefault(title, outcome.noise)
     missing = folder.list_missing()
     if not points:
         title, reason = next(iter(missing.items()))
         raise ConfigError(f"no cell in {folder.path} has finished; {title}: {reason}")
     plan = folder.plan
     pooled = pool_seeds(verify_inputs(points, is_sweep=True))
-    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises)
+    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit)
 
 
 def write_sweep_report(folder: Path, results: Sequence[str] = ()) -> tuple[JointReport, Path]:
@@ -233,15 +249,6 @@ def write_sweep_report(folder: Path, results: Sequence[str] = ()) -> tuple[Joint
     with hold_lock(folder, "report", waits=True):
         report = read_joint_report([folder])
         return report, report.write(results)
-
-
-def write_single_files(folder: Path) -> Path:
-    """Write the table and the curves of one comparison into its `report-files`, and return that folder."""
-    comparison = read_comparison(folder / COMPARISON_FILE)
-    table = build_estimates([Point("", {}, comparison, read_settings(folder, comparison))], [{}])
-    figures = [] if comparison.script else draw_main_curves(comparison, read_series(folder, comparison))
-    named = [(f"figure-{name}", title, picture) for name, title, picture in figures]
-    return write_paper_files(folder, table, build_grids(table), named)
 
 
 def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list[str]:
@@ -278,29 +285,31 @@ def _name_group(group: Sequence[Point], points: Sequence[Point], is_sweep: bool)
     return join_names([f"({point.title})" if ", " in point.title else point.title for point in group])
 
 
-def unify_names(comparisons: Sequence[Comparison], names: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+def unify_names(
+    cells: Sequence[Sequence[MethodResult | UnfitMethod]], names: Sequence[Mapping[str, str]]
+) -> list[dict[str, str]]:
     """Give each method the same name in all cells of a sweep: those parts of its name that all cells have.
 
     A method is the same in two cells if it has the same algorithm and the same place in the experiment. Its names stay
     as they are if they have nothing in common, as labels of the user may not.
 
     Args:
-        comparisons: that of each cell.
-        names: for each cell, the name in the table of each method, by its name in the comparison.
+        cells: the methods of each.
+        names: for each cell, the name in the table of each method that has run, by its name in the comparison.
     """
     occurrences: dict[tuple[bool, int, str], list[tuple[int, str]]] = {}
-    for cell, comparison in enumerate(comparisons):
+    for cell, methods in enumerate(cells):
         places: Counter[bool] = Counter()
-        for method in comparison.methods:
+        for method in methods:
             place = (method.baseline, places[method.baseline], method.algorithm)
             occurrences.setdefault(place, []).append((cell, method.name))
             places[method.baseline] += 1
-    unified: list[dict[str, str]] = [{} for _ in comparisons]
-    for cells in occurrences.values():
-        own_names = [names[cell][name] for cell, name in cells]
+    unified: list[dict[str, str]] = [{} for _ in cells]
+    for found in occurrences.values():
+        own_names = [names[cell].get(name, name) for cell, name in found]
         common = _find_common_parts(own_names)
-        taken = {name for cell, _ in cells for name in unified[cell].values()}
-        for (cell, name), own_name in zip(cells, own_names, strict=True):
+        taken = {name for cell, _ in found for name in unified[cell].values()}
+        for (cell, name), own_name in zip(found, own_names, strict=True):
             unified[cell][name] = _number(common or own_name, taken)
     return unified
 

@@ -66,8 +66,9 @@ def describe_sides(comparison: Comparison, *, names_graph: bool = False) -> str:
     key = f"`{NETWORK_KEYS.get(links.kind, 'transport.emulate')}: graph`"
     if links.kind == "lab":
         key = f"without the lab, {key}"
-    users = f"{join_names(baselines)} {'uses' if len(baselines) == 1 else 'use'}"
-    return f"{users} pairs that {to_printable(links.graph)} lacks; {key} routes all traffic over its edges."
+    users = f"{join_names(baselines)} {'sends' if len(baselines) == 1 else 'send'}"
+    pairs = f"between nodes that are not neighbors in the graph {to_printable(links.graph)}"
+    return f"{users} {pairs}; {key} routes all traffic over its edges."
 
 
 def list_network_lines(comparison: Comparison) -> list[str]:
@@ -83,7 +84,7 @@ def describe_pairs(pairs: Pairs | None, links: Links | None) -> str:
     return {
         "edges": f"on the edges of {graph}",
         "routed": f"routed over the edges of {graph}",
-        "other pairs": f"on pairs that {graph} lacks" if graph else "on all pairs",
+        "other pairs": f"also between nodes that are not neighbors in {graph}" if graph else "on all pairs",
         "none": "sends nothing",
     }[pairs]
 

@@ -1,8 +1,9 @@
-"""Writes the report of a comparison: one self-contained HTML file, built from its run folder.
+"""Writes the report of a comparison: one self-contained HTML file and the files for a paper, from its run folder.
 
 `write_report` collects the tables, figures and sentences that the template `report.html.j2` lays out.
 """
 
+from collections.abc import Sequence
 from functools import cache
 from importlib import resources
 from itertools import chain
@@ -17,20 +18,25 @@ from decentral.config.output_files import refuse_existing
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import OPTIMIZATION_COLUMNS, select_columns, select_scores
+from decentral.experiment.report.estimates import build_estimates
 from decentral.experiment.report.figures import (
     DRAWN_EDGES,
     DRAWN_NODES,
     TITLES,
     Series,
+    check_measured,
     choose_color,
     describe_model,
     draw_curves,
     format_title,
+    list_measured,
     topology_svg,
 )
+from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.headline import build_verdict, describe_target
 from decentral.experiment.report.network_figure import draw_network
 from decentral.experiment.report.network_texts import describe_links, describe_pairs, describe_sides
+from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import format_name, format_value, in_seconds, to_printable
 from decentral.experiment.report.scopes import shows_worst_node
@@ -40,6 +46,7 @@ from decentral.experiment.report.throughput_section import build_throughput_sect
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
 from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.pooling import Point, read_settings
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import read_time
 from decentral.runtime.atomic_write import write_atomically
@@ -55,25 +62,30 @@ NODE_DIFFERENCES = (
     "consensus_sharpness",
 )
 """Quantities of the section "Between nodes", which show how the nodes' data and models differ."""
-
+NamedFigure = tuple[str, str, Picture]
+"""A name for its file, its title, and the picture."""
 
 _MARK = b'<p class="kind">decentral speed-up report</p>'
 """What the pages of all releases have, and a user's own page lacks."""
 
 
-def write_report(folder: Path) -> Path:
-    """Write `report.html` atomically into a comparison's folder, and return its path.
+def write_report(folder: Path, plots: Sequence[str] = ()) -> Path:
+    """Write `report.html` atomically into a comparison's folder, and `report-files`; return the page's path.
 
     Args:
         folder: contains the `Comparison`, and for each run a folder with `metrics.jsonl`.
+        plots: further quantities to draw against rounds, bytes and time.
 
     Raises:
-        ConfigError: a file is missing, cut short or of another kind, or the page cannot be written.
+        ConfigError: a file is missing, cut short or of another kind, there is no such quantity, or a file cannot be
+            written.
     """
     comparison = read_comparison(folder / COMPARISON_FILE)
     series = read_series(folder, comparison)
     method_series = series[: len(comparison.methods)]  # without the limit
-    return write_page(
+    check_measured(series, *plots)
+    figures = [] if comparison.script else draw_main_curves(comparison, series, plots)
+    page = write_page(
         folder,
         "report.html.j2",
         comparison=comparison,
@@ -87,7 +99,7 @@ def write_report(folder: Path) -> Path:
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
-        curves=[] if comparison.script else _curves(comparison, series),
+        curves=_render_curves(figures, series),
         strips=_place_repetitions(comparison) if comparison.script else [],
         between=_between(method_series),
         pace=build_throughput_section(comparison, method_series),
@@ -103,6 +115,11 @@ def write_report(folder: Path) -> Path:
         },
         network=_draw_network(comparison),
     )
+    table = build_estimates([Point("", {}, comparison, read_settings(folder, comparison))], [{}])
+    write_paper_files(
+        folder, table, build_grids(table), [(f"figure-{n}", title, picture) for n, title, picture in figures]
+    )
+    return page
 
 
 def write_page(folder: Path, template: str, **values: Any) -> Path:
@@ -136,15 +153,17 @@ def _compile_template(template: str) -> Template:
     return environment.from_string(source, globals={"style": Markup(style)})
 
 
+def _list_costs(comparison: Comparison) -> list[str]:
+    """Return the quantities against which progress is drawn, the most telling first."""
+    return ["round", "bytes_per_node"] if comparison.clock == "none" else ["seconds", "round", "bytes_per_node"]
+
+
 def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
     """Return the quantities (x, y) of each large figure, in the order of the page."""
     score = comparison.score
-    costs = ["round", "bytes_per_node", "seconds"]
-    if comparison.budget_s is not None:  # all methods had the same time, so that curve comes first
-        costs = ["seconds", "round", "bytes_per_node"]
-    if comparison.clock == "none":
-        costs.remove("seconds")
+    costs = _list_costs(comparison)
     pairs: list[tuple[str, str]] = [(cost, score) for cost in costs]
+    pairs += [(costs[0], "test_loss"), ("bytes_per_node", "test_loss"), ("round", "loss")]
     if any(method.has_averaged_model for method in comparison.methods):
         pairs.append(("round", "consensus_distance"))
     if len({method.steps_per_round for method in comparison.methods if method.steps_per_round}) > 1:
@@ -156,22 +175,25 @@ def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
     return pairs
 
 
-def _choose_objective_curves(series: list[Series]) -> list[tuple[str, str]]:
+def _choose_objective_curves(measured: Sequence[str]) -> list[tuple[str, str]]:
     """Return the quantities (x, y) of the figures of the training objective, as far as it was measured."""
-    measured = {key for method in series for key, values in method.values.items() if np.isfinite(values).any()}
     objective = "suboptimality" if "suboptimality" in measured else "objective"
     pairs = [("round", "distance_to_optimum"), ("round", objective), ("bytes_per_node", objective)]
     return [(x, y) for x, y in pairs if y in measured]
 
 
-def draw_main_curves(comparison: Comparison, series: list[Series]) -> list[tuple[str, str, Picture]]:
-    """Draw the large figures of the section "Curves"; return a name, the title and the picture of each."""
+def draw_main_curves(comparison: Comparison, series: list[Series], plots: Sequence[str] = ()) -> list[NamedFigure]:
+    """Draw the large figures of the page, with those of the quantities `plots`."""
     figures = []
     measurement = series[0].measurement
-    groups = [_choose_curves(comparison), _choose_objective_curves(series)]
+    measured = list_measured(series)
+    groups = [_choose_curves(comparison), _choose_objective_curves(measured)]
     if select_scores(comparison)[0] in OPTIMIZATION_COLUMNS:
         groups.reverse()
-    for x, y in chain(*groups):
+    groups.append([(x, y) for y in plots for x in _list_costs(comparison)])
+    for x, y in dict.fromkeys(chain(*groups)):
+        if y == "loss" and y not in measured:
+            continue
         name = format_title(y, measurement)
         model = describe_model(y, measurement)
         subject = (name if y == "metric" else name.capitalize()) + (f" ({model})" if model else "")
@@ -181,12 +203,12 @@ def draw_main_curves(comparison: Comparison, series: list[Series]) -> list[tuple
     return figures
 
 
-def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
+def _render_curves(figures: Sequence[NamedFigure], series: list[Series]) -> list[dict[str, str]]:
     """Return the title and the SVG of each large figure."""
     lines = f"one line per method: {', '.join(method.name for method in series)}"
     return [
         {"title": title, "svg": Markup(render_svg(picture, name, f"{title}; {lines}"))}
-        for name, title, picture in draw_main_curves(comparison, series)
+        for name, title, picture in figures
     ]
 
 

@@ -15,7 +15,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.report import latex
 from decentral.experiment.report.estimates import EstimateTable
 from decentral.experiment.report.grids import Grid
-from decentral.experiment.sweep.cells import format_setting
+from decentral.experiment.sweep.swept_values import format_setting
 from decentral.runtime.atomic_write import write_atomically
 from decentral.topology.drawing.picture import Picture
 

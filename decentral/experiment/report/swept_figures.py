@@ -20,7 +20,7 @@ from decentral.experiment.report.figures import COLORS, style_axes
 from decentral.experiment.report.grids import describe_tied_keys, format_values
 from decentral.experiment.report.quantities import format_name, format_tick, in_bytes, in_percent, to_printable
 from decentral.experiment.report.series import BASELINE_COLORS, MARKERS
-from decentral.experiment.sweep.cells import SCALING
+from decentral.experiment.sweep.swept_values import SCALING
 from decentral.topology.drawing.picture import INK, RC_PARAMS, Picture
 
 MOST_PANELS = 8

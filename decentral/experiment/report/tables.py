@@ -155,6 +155,8 @@ def build_caption(comparison: Comparison) -> str:
     if runs == 1:
         return f"One {kind}, so there are no confidence intervals."
     caption = f"Cells show the median of {runs} {kind}s, with their range below."
+    if any(method.speedup for method in comparison.methods):
+        caption += f" A speed-up compares the runs of each {kind}, so it need not be the ratio of two medians."
     counts = sorted({len(method.per_seed) for method in comparison.methods} - {runs})
     if counts and not comparison.script:
         fewer = [format_name(method.name) for method in sort_methods(comparison) if len(method.per_seed) < runs]

@@ -58,7 +58,7 @@ def throughputs_svg(series: Sequence[ThroughputSeries], *, clock: str, prefix: s
         prefix: starts every id in the figure; unique in the page.
         label: text for screen readers.
     """
-    figure = Figure(figsize=(4.7, 0.75 + 0.44 * len(series)), layout="constrained")
+    figure = Figure(figsize=(4.7, 0.9 + 0.44 * len(series)), layout="constrained")
     throughputs = np.concatenate([method.throughputs[np.isfinite(method.throughputs)] for method in series])
     is_log = bool(throughputs.min() > 0 and throughputs.max() > FAR_APART * throughputs.min())
     axes = figure.add_subplot(xscale="log" if is_log else "linear", ylim=(len(series) - 0.45, -0.55))
@@ -69,7 +69,7 @@ def throughputs_svg(series: Sequence[ThroughputSeries], *, clock: str, prefix: s
     style_axes(axes)
     axes.set_axisbelow(True)
     axes.tick_params(axis="y", length=0)
-    axes.set_xlabel(f"steps per second of each node ({clock}){', log scale' if is_log else ''}", color=INK)
+    axes.set_xlabel(f"steps per second of each node\n({clock}{', log scale' if is_log else ''})", color=INK)
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value, percent=False)))
     axes.xaxis.set_minor_formatter(NullFormatter())
     return render_svg(figure, prefix, label)

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, TextIO
 
 import networkx as nx
-from torch import nn
 
 from decentral import __version__
 from decentral.config import Experiment
@@ -31,8 +30,6 @@ from decentral.experiment.results.conditions import Network, TopologySummary
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE, copy_void_reasons
 from decentral.runtime.atomic_write import name_in_errors, write_atomically
-from decentral.runtime.averaged_model import StateDict, keep_state_dict
-from decentral.runtime.tensor_files import write_tensors
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.spectrum import EXACT_NODES
 from decentral.topology.analysis.summary import mean_matrix_and_gap
@@ -391,20 +388,3 @@ def read_metrics(path: Path) -> list[Evaluation]:
 def locate_model(folder: Path, node: int) -> Path:
     """Return the file of a node's final model."""
     return folder / "models" / f"node-{node}.safetensors"
-
-
-def save_model(folder: Path, node: int, module: nn.Module, unevaluated_round: int | None = None) -> None:
-    """Write a node's final model as safetensors, with every parameter and buffer under its own name.
-
-    Args:
-        unevaluated_round: the model's round, if the run's last evaluation is yet to come.
-    """
-    path = locate_model(folder, node)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    round = {} if unevaluated_round is None else {"round": str(unevaluated_round)}
-    write_tensors(path, keep_state_dict(module), {"format": "pt"} | round)
-
-
-def save_averaged_model(folder: Path, model: StateDict) -> None:
-    """Write the averaged model that was evaluated last."""
-    write_tensors(folder / AVERAGED_MODEL_FILE, model, {"format": "pt"})

@@ -12,15 +12,13 @@ from typing import Any
 
 from decentral.config import Experiment, KeyPath
 from decentral.config.loading import LoadedExperiment, validate_document
-from decentral.config.topology import hide_edges
 from decentral.config.values import flatten_settings, format_value
 from decentral.errors import ConfigError
 from decentral.experiment.preparation.privacy_leaks import refuse_further_runs
+from decentral.experiment.sweep.swept_values import SCALING, SEED, format_setting
 
 MAX_CELLS = 1000
 """Slurm's default limit for an array, too."""
-SEED = "seed"
-SCALING = "scaling"
 CASE = "case"
 """The key that names a value of a sweep which sets several keys of the experiment together."""
 _SCALINGS = ("strong", "weak")
@@ -58,19 +56,6 @@ class Cell:
 
 def _hash(document: object) -> str:
     return sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
-
-
-def format_setting(value: Any) -> str:
-    """Format the value of a key for a label: a section as its name and options, such as `dirichlet alpha=0.1`."""
-    if isinstance(value, Mapping):
-        value = hide_edges(value)
-        words = [
-            format_setting(item) if key == "name" else f"{key}={format_setting(item)}" for key, item in value.items()
-        ]
-        return " ".join(words)
-    if isinstance(value, list):
-        return f"[{', '.join(map(format_setting, value))}]"
-    return value if isinstance(value, str) else json.dumps(value)
 
 
 def list_cells(loaded: LoadedExperiment) -> list[Cell]:

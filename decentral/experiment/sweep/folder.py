@@ -8,14 +8,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
 from decentral.errors import ConfigError, build_error
 from decentral.experiment.results.document import Document
 from decentral.experiment.results.run_folder import EXPERIMENT_FILE, try_lock, write_json
-from decentral.experiment.sweep.cells import Cell
+
+if TYPE_CHECKING:  # a report reads this folder, and need not wait for torch
+    from decentral.experiment.sweep.cells import Cell
 
 SWEEP_FILE = "sweep.json"
 CELLS_FOLDER = "cells"
@@ -43,6 +45,17 @@ class SweepPlan(Document):
     """Whether release 0.5 or an earlier one has begun the sweep; see `config/earlier_defaults.py`."""
 
 
+class UnfitMethod(Document):
+    """A method that does not run on a cell's graph."""
+
+    name: str
+    algorithm: str
+    baseline: bool
+    place: int
+    """Index among all methods of the cell."""
+    reason: str
+
+
 class Outcome(Document):
     """How a cell has ended."""
 
@@ -51,6 +64,8 @@ class Outcome(Document):
     failure: str | None = None
     noise: float | None = None
     """Gradient noise M at the initial model, in a sweep of batch sizes or delays; null without an estimate."""
+    unfit: tuple[UnfitMethod, ...] = ()
+    """The methods that the cell has left out."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +77,7 @@ class SweepFolder:
 
     @classmethod
     def create(
-        cls, path: Path, name: str, command: str, cells: Sequence[Cell], options: object, continues: bool
+        cls, path: Path, name: str, command: str, cells: "Sequence[Cell]", options: object, continues: bool
     ) -> "SweepFolder":
         """Write the plan of a sweep into a folder, which with `continues` may hold an earlier sweep.
 
@@ -126,11 +141,9 @@ class SweepFolder:
             return outcome if outcome.digest == cell.digest else None
         return None
 
-    def write_outcome(
-        self, cell: PlannedCell, exit_code: int = 0, failure: str | None = None, noise: float | None = None
-    ) -> None:
-        """Record that a cell has finished or failed."""
-        outcome = Outcome(digest=cell.digest, exit_code=exit_code, failure=failure, noise=noise)
+    def write_outcome(self, cell: PlannedCell, exit_code: int = 0, failure: str | None = None, **more: Any) -> None:
+        """Record that a cell has finished or failed; `more` has further fields of its `Outcome`."""
+        outcome = Outcome(digest=cell.digest, exit_code=exit_code, failure=failure, **more)
         write_json(self._locate_outcome(cell), outcome.model_dump(mode="json"))
 
     def forget_outcome(self, cell: PlannedCell) -> None:

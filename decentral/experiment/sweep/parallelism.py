@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from decentral.experiment.sweep.cells import SCALING
+from decentral.experiment.sweep.swept_values import SCALING
 
 Settings = Mapping[str, Any]
 _PROBLEM_KEYS = ("nodes", "data", "partition", "model", "topology", "target", "metric")

@@ -50,6 +50,7 @@ def render_svg(figure: Figure, prefix: str, label: str) -> str:
         # The reader's fonts draw the text; that matplotlib's own lacks a glyph does not matter.
         warnings.filterwarnings("ignore", message="Glyph .* missing from")
         figure.savefig(drawing, format="svg", transparent=True, metadata={"Date": None})
+    figure.set_layout_engine(None)  # a PDF of it keeps this layout, which takes longer than the drawing
     root = ElementTree.fromstring(drawing.getvalue())
     for parent in list(root.iter()):
         for child in [child for child in parent if child.tag.endswith(("}metadata", "}style"))]:

@@ -47,7 +47,7 @@ def test_it_is_searched_for_once_and_told_once(searches: list[int]) -> None:
     assert [steps.resolve(choco(), RING, SPACE).consensus_step for _ in range(3)] == [0.25] * 3
     assert (searches, len(kept)) == ([40], 1)
     (line,) = told
-    assert line.startswith("consensus step 0.25 for top-k fraction=0.5 on ring of 4: best of 1 tried: 0.25 leaves")
+    assert line.startswith("consensus step 0.25 for top-k fraction=0.5 on ring of 4: of 1 values tried, it made")
     again = ConsensusSteps(known=kept[0])
     assert again.resolve(choco(), RING, SPACE).consensus_step == 0.25
     assert searches == [40]

@@ -93,7 +93,7 @@ def test_the_network_lab_stands_above_the_numbers_that_it_made(tmp_path: Path) -
 def test_what_was_measured_between_nodes_is_drawn_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decentral.experiment.report.page._curves", lambda *_: [])
+    monkeypatch.setattr("decentral.experiment.report.page.draw_main_curves", lambda *_: [])
     comparison = write_comparison(tmp_path, [GOSSIP[0], ALLREDUCE], rounds=30, topologies={"ring": GRAPHS["ring"]})
     for metrics in tmp_path.glob("*/metrics.jsonl"):
         further = {"heterogeneity": 0.5, "disagreement": 0.1}
@@ -255,3 +255,17 @@ def test_the_caption_says_how_exactly_a_target_s_round_is_known(tmp_path: Path) 
     assert "every 300 rounds" in build_explanations(comparison.model_copy(update={"evaluate_every": 1000}))[-1]
     methods = [method.model_copy(update={"speedup": None}) for method in comparison.methods]
     assert build_explanations(comparison.model_copy(update={"target": None, "methods": methods})) == []
+
+
+def test_the_page_begins_with_pictures_and_any_curve_is_plotted_as_pdf_too(tmp_path: Path) -> None:
+    write_comparison(tmp_path, sketches=[GOSSIP[0], ALLREDUCE], seeds=[0])
+    with pytest.raises(ConfigError, match=r"found no curve 'los'; there are .*, loss"):
+        write_report(tmp_path, ["los"])
+    header = write_report(tmp_path, ["loss"]).read_text().partition("</header>")[0]
+    assert [label.split()[:2] for label in re.findall('aria-label="(.*?)"', header)] == [
+        ["Test", "accuracy"],
+        ["Graph", f"{GOSSIP[0].topology}:"],
+    ]
+    assert "of training (seconds)" in header
+    written = {file.stem for file in (tmp_path / "report-files").glob("*.pdf")}
+    assert written > {f"figure-{y}-{x}" for y in ("loss", "test_loss") for x in ("seconds", "bytes_per_node")}

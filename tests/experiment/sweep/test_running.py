@@ -51,6 +51,17 @@ def test_a_sweep_outlives_a_cell_and_goes_on_with_it(decentral: Command, file: P
     assert [row["nodes"] for row in again.json["rows"]] == [3, 2]
 
 
+def test_a_method_that_does_not_fit_a_graph_says_so_and_the_others_run(decentral: Command, file: Path) -> None:
+    methods = "-s", "algorithm=d2", "-s", "compare=[{algorithm: dsgd}]", "-s", "nodes=4", "-s", "optimizer={lr: 0.1}"
+    sweep = "sweep", file.name, "--simulated", "--vary", "topology=ring,base_k", *methods, "--out", "run"
+    assert decentral(*sweep, "--cell", "0", "--no-report").code == 0
+    rows = decentral(*sweep, "--cell", "1", "--json").json["rows"]
+    found = {(row["topology"], row["method"]): (bool(row["seeds"]), row["does_not_apply"][-17:]) for row in rows}
+    assert found.pop(("base_k", "d2")) == (False, "which support one")
+    assert found == dict.fromkeys([("ring", "d2"), ("ring", "dsgd"), ("base_k", "dsgd")], (True, ""))
+    assert "<span>does not apply</span>" in (file.parent / "run" / "report.html").read_text()
+
+
 @pytest.mark.long
 def test_changed_settings_run_again_and_real_processes_have_the_simulated_scores(file: Path, tmp_path: Path) -> None:
     vary = {"nodes": range(1, 3)}

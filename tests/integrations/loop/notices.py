@@ -7,7 +7,7 @@ IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
     "ignore:.* the data is non-IID",  # tests/experiment/test_hub_runs.py
     "ignore:.* D2 needs all above",  # tests/runtime/planning/test_method_loading.py
     "ignore:an all-reduce links",  # arguments/test_auto_topology.py
-    "ignore:.* steps in place of",  # optimizers/test_optimizer_settings.py
+    "ignore:.* updates the weights by its own rule",  # optimizers/test_optimizer_settings.py
     "ignore:.* needs every member, so under survive",  # tests/algorithms/laws/test_surviving_groups.py
     "ignore:batch_size does not affect the result of",  # tests/algorithms/laws/test_equal_models.py
     "ignore:.* in proportion to their degrees",  # tests/experiment/test_token_runs.py

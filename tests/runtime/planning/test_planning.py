@@ -52,7 +52,7 @@ def find_refused_key(plan: Callable[[dict[str, Any]], object], settings: dict[st
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.long_except(every=3)
-@pytest.mark.filterwarnings("ignore:.* steps in place of SGD", "ignore:.* may drive nodes apart")
+@pytest.mark.filterwarnings("ignore:.* updates the weights by its own rule", "ignore:.* may drive nodes apart")
 def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
     refused = {}
     for name in IN_OWN_LOOPS:
@@ -64,7 +64,7 @@ def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
 
 
 def test_a_method_says_that_it_steps_in_place_of_the_optimizer() -> None:
-    with pytest.warns(Notice, match="steps in place of SGD, with its momentum=0.9"):
+    with pytest.warns(Notice, match="updates the weights by its own rule; from your SGD it takes momentum=0.9"):
         plan_for_loop({"algorithm": "qg-dsgdm", "topology": "ring", **CHANGES["momentum"]})
 
 

@@ -55,7 +55,9 @@ both_ways = pytest.mark.parametrize("train", [train_in_experiment, train_in_own_
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_sgd_sets_momentum_and_nesterov(train: Train, nesterov: bool) -> None:
     options = {"momentum": 0.7, "nesterov": nesterov}
-    with pytest.warns(Notice, match=f"steps in place of SGD, with its momentum=0.7, nesterov={nesterov}"):
+    with pytest.warns(
+        Notice, match=f"updates the weights by its own rule; from your SGD it takes momentum=0.7, nesterov={nesterov}"
+    ):
         by_sgd = train(MOMENTUM, "SGD", options)
     assert torch.equal(by_sgd, train(MOMENTUM | options, "SGD", {}))
 
