@@ -13,8 +13,11 @@ def shape_declared_message(nbytes: int, declared_bytes: int) -> tuple[int, ...]:
     return declared_bytes, 1, -(-nbytes // declared_bytes), 1
 
 
+def is_declared(tensor: Tensor) -> bool:
+    """Whether a tensor of a payload is such a message."""
+    return tensor.ndim == 4 and tensor.dtype == torch.uint8 and tensor.shape[1] == tensor.shape[3] == 1
+
+
 def count_tensor_bytes(tensor: Tensor) -> int:
     """Return the bytes as which a tensor of a payload counts."""
-    shape = tensor.shape
-    is_declared = len(shape) == 4 and shape[1] == shape[3] == 1 and tensor.dtype == torch.uint8
-    return shape[0] if is_declared else tensor.nbytes
+    return len(tensor) if is_declared(tensor) else tensor.nbytes

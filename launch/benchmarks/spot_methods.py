@@ -51,11 +51,15 @@ def _accumulate(model: Any, options: Any) -> tuple[Iterator[int], float]:
     return iterate(), share
 
 
+def _size_buckets(model: nn.Module, options: Any) -> float:
+    """Return the MiB of a bucket, which are the same for all methods."""
+    return min(sum(weight.nbytes for weight in model.parameters()) / 2**20 / options.buckets, 25)
+
+
 def train_by_wrap(model: nn.Module, inner: Optimizer, options: Any) -> Iterator[Work]:
     """`tree-allreduce` with `survive` or without, or `streaming` with it."""
     decentral.init({"survive": options.method != "trees", "patience_s": options.patience_s})
-    bucket_mb = min(sum(weight.nbytes for weight in model.parameters()) / 2**20 / options.buckets, 25)
-    algorithm = {"name": "tree-allreduce", "bits": options.bits, "bucket_mb": bucket_mb}
+    algorithm = {"name": "tree-allreduce", "bits": options.bits, "bucket_mb": _size_buckets(model, options)}
     is_streaming = options.method == "streaming"
     arguments = (
         {"algorithm": "streaming", "topology": "auto"}
@@ -75,7 +79,7 @@ def train_by_wrap(model: nn.Module, inner: Optimizer, options: Any) -> Iterator[
 def train_by_ddp(module: nn.Module, optimizer: Optimizer, options: Any) -> Iterator[Work]:
     """DDP, with the hook below 32 bits, which `decentral supervise` restarts from its checkpoints."""
     dist.init_process_group("gloo")
-    model = nn.parallel.DistributedDataParallel(module)
+    model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=_size_buckets(module, options))
     parts: list[Any] = [module, optimizer]
     if options.bits != 32:
         parts.append(decentral.TreeState(bits=options.bits))
@@ -128,12 +132,13 @@ def train_by_torchft(module: nn.Module, inner: Optimizer, options: Any) -> Itera
         @staticmethod
         def _comm_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
             half = bucket.buffer().bfloat16()
-            state.allreduce(half).wait()
+            state.allreduce(half).wait()  # as in torchft's own hook
             done = torch.futures.Future()
             done.set_result(bucket.buffer().copy_(half))
             return done
 
-    model = (HalfDDP if options.bits == 16 else torchft.DistributedDataParallel)(manager, module)
+    kind = HalfDDP if options.bits == 16 else torchft.DistributedDataParallel
+    model = kind(manager, module, bucket_cap_mb=_size_buckets(module, options))
     optimizer = torchft.Optimizer(manager, inner)
     while manager.current_step() < options.steps:
         yield Work(manager.current_step(), *_accumulate(model, options), model, optimizer)

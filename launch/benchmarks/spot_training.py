@@ -7,6 +7,7 @@ torchft needs its own package, and `sh -c 'until python -m ...; do :; done'` in 
 small GPT, whose microbatches sleep until `--microbatch-s` has passed. With `--sleeping-width`, it has the shapes of the
 recipe `wide` and only sleeps. The victims are the ranks above 0 in turn, so that torchft's server lives.
 
+    32 bits, torchft   --buckets 24
     the result     decentral supervise --nproc 4 ... --steps 700 --microbatches 12 --microbatch-s 0 --buckets 1
                    --kill-every 65 --first-kill 30; `restart --bits 32` is plain DDP
     2.5 M          --rate 25100kbit ... --bits 2 --sleeping-width 280 --microbatch-s 0.9

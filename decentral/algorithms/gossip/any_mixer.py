@@ -9,8 +9,8 @@ from pydantic import Field, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.gossip.overlap import OverlapSteps
-from decentral.algorithms.gossip.own_parts import build_own_mixer
 from decentral.algorithms.mixers.mixer import ConsensusStep, Mixer
+from decentral.algorithms.mixers.own import build_own_mixer
 from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config
@@ -69,7 +69,7 @@ class GossipWithAnyMixer(Gossip):
         given: Any = self.mixer or self.choose_mixer(to_section(self.compression).name)
         section: Any = given if isinstance(given, Section) else _SECTIONS.validate_python(given)
         if isinstance(section, OwnCode):
-            return build_own_mixer(section, self)
+            return build_own_mixer(section)
         mixer: Mixer = self.build_part(section.method, consensus_step=self.consensus_step or "auto", **dict(section))
         return mixer
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from decentral import config
 from decentral.algorithms.gossip.gossip import Gossip
-from decentral.algorithms.gossip.own_parts import build_preset
+from decentral.algorithms.gossip.own_rule import build_preset
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config import KeyPath

@@ -16,7 +16,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from decentral.interface.declared_size import count_tensor_bytes
+from decentral.interface.declared_size import count_tensor_bytes, is_declared
 from decentral.interface.effects import FRAME_ROOM, claim_frame
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.deadlines import extend_timeout_s
@@ -104,7 +104,7 @@ class Header(NamedTuple):
     def of(cls, run: RunInfo, round: int, sequence: int, signature: int, payload: Payload) -> "Header":
         """Return the header of a payload that a run's node sends."""
         nbytes = payload_bytes(payload)
-        spared_bytes = HEADER_BYTES + nbytes - count_frame_bytes(payload)
+        spared_bytes = HEADER_BYTES + nbytes - count_frame_bytes(payload) if any(map(is_declared, payload)) else 0
         return cls(run.digest, run.epoch, run.node, round, sequence, signature, nbytes, spared_bytes)
 
     @property
