@@ -6,6 +6,7 @@ Used for `build(nodes, *, ...)` of topologies, `module:function` of users, and t
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import is_dataclass
 from difflib import get_close_matches
 from functools import lru_cache
 from hashlib import sha256
@@ -134,6 +135,9 @@ def validate_options(
     parameters = _optional_parameters(function, positional, at)
     for key in options:
         if key not in parameters:
+            if isinstance(function, type) and is_dataclass(function) and hasattr(function, key):
+                remedy = "give it a type, and write @dataclass(frozen=True, kw_only=True) above the class"
+                raise ConfigError(f"{key} is not an option of {function.__name__} yet; {remedy}", (*at, key))
             hint = suggest_name(key, parameters, loosely=True) or "; it takes no options"
             raise ConfigError(f"unknown key{hint}", (*at, key))
     keys = [key for key, parameter in parameters.items() if key in options or parameter.default is parameter.empty]

@@ -214,6 +214,16 @@ class Traits:
         """When messages travel, for the advice to a job that waits for its links; None if there is no advice."""
         return None
 
+    @property
+    def chosen_mixer(self) -> object:
+        """The `Mixer` of a method that is made of parts; None for other methods."""
+        return None
+
+    @property
+    def overlapped_steps(self) -> int:
+        """Number of gradients during which that mixer's exchange travels."""
+        return 0
+
     def list_limits(self) -> Limits:
         """Return `limits`, with those that follow from other traits and from the options."""
         implied: dict[Guarantee, str] = {}

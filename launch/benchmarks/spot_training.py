@@ -7,9 +7,10 @@ torchft needs its own package, and `sh -c 'until python -m ...; do :; done'` in 
 small GPT, whose microbatches sleep until `--microbatch-s` has passed. With `--sleeping-width`, it has the shapes of the
 recipe `wide` and only sleeps. The victims are the ranks above 0 in turn, so that torchft's server lives.
 
-    32 bits, torchft   --buckets 24
-    the result     decentral supervise --nproc 4 ... --steps 700 --microbatches 12 --microbatch-s 0 --buckets 1
-                   --kill-every 65 --first-kill 30; `restart --bits 32` is plain DDP
+    the race       --buckets 24 for torchft and for 32 bits
+    the result     decentral supervise --nproc 4 ... --steps 700 --microbatches 12 --microbatch-s 0.001 --buckets 1
+                   --kill-every 65 --first-kill 30 --seed 1; at 32 bits --steps 460 --lr 1e-4 --kill-every 42
+                   --first-kill 15, and `restart --bits 32` is plain DDP
     2.5 M          --rate 25100kbit ... --bits 2 --sleeping-width 280 --microbatch-s 0.9
     122 M          --rate 86400kbit ... --bits 2 --sleeping-width 768 --layers 17 --microbatch-s 12.9
 """

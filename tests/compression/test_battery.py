@@ -13,6 +13,7 @@ from decentral.compression import Compressor, RandomKey, Space, build_compressor
 from decentral.compression.compressor import MalformedMessageError
 from decentral.config.compression import Compression
 from decentral.config.registry import COMPRESSORS
+from decentral.config.section import OWN_CODE
 from decentral.errors import DivergedError
 from decentral.interface.peer import Block
 from decentral.primitives import placement
@@ -83,7 +84,7 @@ TRIALS = 200
 
 def test_the_configuration_has_all_compressors() -> None:
     assert [to_section(name).name for name in COMPRESSORS] == [*COMPRESSORS]
-    assert len(get_args(get_args(Compression)[0])) == len(COMPRESSORS)
+    assert len(get_args(get_args(Compression)[0])) == len([*COMPRESSORS, OWN_CODE])
     assert BYTES.keys() == LISTED.keys()
 
 

@@ -172,8 +172,11 @@ class Gossip(Algorithm):
         return self.every
 
     @property
+    def chosen_mixer(self) -> Mixer:
+        return self.parts[1]
+
+    @property
     def overlapped_steps(self) -> int:
-        """Number of gradients during which an exchange travels."""
         return self.overlap or int(self.order == "adapt-while-communicate")
 
     @property

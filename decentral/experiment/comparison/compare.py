@@ -60,6 +60,7 @@ from decentral.experiment.tracing.recording import TraceSettings
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.planning.method_loading import has_declared_bytes
 
 Runner = Callable[[EvaluationCallback], TrainedModules]
 """Performs one run, reporting its evaluations; returns the trained modules of the nodes of this process."""
@@ -349,6 +350,7 @@ def write_comparison(
             nodes=method_run.method.nodes,
             recipe=read_recipe(method_run),
             notes=method_run.notes,
+            has_declared_bytes=has_declared_bytes(method_run.algorithm),
             consensus_step=method_run.consensus_step,
             tuning=tunings.get(method_run.label),
             steps_per_round=method_run.steps_per_round,

@@ -49,6 +49,7 @@ class Measurement(NamedTuple):
     clock: str  # such as `virtual time`
     model: str  # whose test scores are shown, such as `worst node`
     metric: MetricDescription | None  # the user's own score, if there is one
+    of_bytes: str = ""  # see `describe_bytes`
 
 
 @dataclass(frozen=True)
@@ -109,12 +110,12 @@ def format_title(quantity: str, measurement: Measurement, unit: str = "bytes") -
 
 
 def describe_model(quantity: str, measurement: Measurement) -> str:
-    """Return whose model a quantity is of, such as `worst node`; empty if it is of none."""
+    """Return whose model a quantity is of, such as `worst node`, or else how it was measured; may be empty."""
     if quantity in ("accuracy", "metric", "error", "test_loss"):
         return measurement.model
-    if quantity == "loss":
-        return "last minibatches"
-    return AVERAGED_MODEL if quantity in _OF_AVERAGED_MODEL else ""
+    if quantity in _OF_AVERAGED_MODEL:
+        return AVERAGED_MODEL
+    return {"loss": "last minibatches", "bytes_per_node": measurement.of_bytes}.get(quantity, "")
 
 
 def check_measured(series: Sequence[Series], *quantities: str) -> None:

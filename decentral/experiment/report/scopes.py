@@ -38,7 +38,12 @@ def describe_scope(key: str, comparison: Comparison) -> str:
     elif not comparison.script and (key.endswith("_to_target") or key.startswith(_RATIO_WORDS)):
         model = WORST_NODE if shows_worst_node(comparison) else describe_final_model(comparison)
     clock = CLOCKS[comparison.clock] if any(word in key for word in _TIME_WORDS) else ""
-    return ", ".join(filter(None, (model, clock)))
+    return ", ".join(filter(None, (model, clock, describe_bytes(comparison) if "bytes" in key else "")))
+
+
+def describe_bytes(comparison: Comparison) -> str:
+    """Return the words for bytes that own compressors declare, and do not send; empty if there are none."""
+    return "own compressors: as declared" if any(method.has_declared_bytes for method in comparison.methods) else ""
 
 
 def join_scopes(key: str, comparisons: Iterable[Comparison]) -> str:

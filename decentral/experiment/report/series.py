@@ -15,7 +15,13 @@ from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.figures import COLORS, TITLES, Measurement, Series
 from decentral.experiment.report.quantities import format_name
-from decentral.experiment.report.scopes import CLOCKS, WORST_NODE, describe_final_model, shows_worst_node
+from decentral.experiment.report.scopes import (
+    CLOCKS,
+    WORST_NODE,
+    describe_bytes,
+    describe_final_model,
+    shows_worst_node,
+)
 from decentral.experiment.results.arrivals import find_worst
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.evaluation import Evaluation
@@ -41,7 +47,7 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
     """
     series = []
     model = WORST_NODE if shows_worst_node(comparison) else describe_final_model(comparison)
-    measurement = Measurement(CLOCKS[comparison.clock], model, comparison.metric)
+    measurement = Measurement(CLOCKS[comparison.clock], model, comparison.metric, describe_bytes(comparison))
     palettes = {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
     # In the order of the experiment, so that a method has the same color in each of its reports.
     methods = [*comparison.methods, comparison.limit] if comparison.limit else comparison.methods

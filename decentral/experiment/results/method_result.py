@@ -166,6 +166,8 @@ class MethodResult(Document):
     """Scripts only: the largest momentum of the optimizer and the method, inner or outer; null in older documents."""
     notes: tuple[str, ...] = ()
     """How the method differs from its paper, or changes the optimizer; empty in older documents."""
+    has_declared_bytes: bool = False
+    """Whether its bytes are those that a user's compressor declares, and not those that were sent."""
     consensus_step: float | None = None
     """The consensus step gamma, as given or as found automatically; null if the method has none."""
     tuning: TuningResult | None = None

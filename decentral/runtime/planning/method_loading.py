@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, cast
 
 from decentral import config
-from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.gossip.own_rule import build_preset
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.updates.update_rule import UpdateRule
+from decentral.compression.building import find_own_code
 from decentral.config import KeyPath
 from decentral.config.section import list_own_parts
 from decentral.config.user_code import allow_imports, call_user_function, import_function, validate_options
@@ -60,6 +60,7 @@ def build_user_algorithm(
         ConfigError: the class is no algorithm, or does not accept the options.
     """
     if isinstance(kind, type) and issubclass(kind, UpdateRule):
+        validate_options(kind, {key: value for key, value in options.items() if hasattr(kind, key)}, at)
         kind = build_preset(kind)
     if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
         found = kind if isinstance(kind, type) else f"a {type(kind).__name__}"
@@ -82,8 +83,14 @@ def is_user_algorithm(algorithm: Algorithm) -> bool:
 
 def find_own_mixer(algorithm: Algorithm) -> Mixer | None:
     """Return the mixer of the method that takes the steps, if it is of the user's own class."""
-    method = algorithm.stepping_method
-    return method.parts[1] if isinstance(method, Gossip) and is_user_class(method.parts[1]) else None
+    mixer = algorithm.stepping_method.chosen_mixer
+    return mixer if isinstance(mixer, Mixer) and is_user_class(mixer) else None
+
+
+def has_declared_bytes(algorithm: Algorithm) -> bool:
+    """Whether the method's compressor is a plain function, which only declares the size of its messages."""
+    section = getattr(algorithm.stepping_method, "compression", None)
+    return isinstance(section, config.OwnCode) and not isinstance(find_own_code(section), type)
 
 
 def is_user_class(part: object) -> bool:

@@ -10,12 +10,11 @@ A few rounds on the run's own graph are simulated three times, and all three run
 import warnings
 from collections.abc import Callable
 from copy import copy
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentral.algorithms.gossip.gossip import Gossip
 from decentral.errors import ConfigError, find_stack_level
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
@@ -85,7 +84,7 @@ def try_method(
 
 def _check_own_mixer(algorithm: Algorithm, trial: Trial) -> None:
     if (mixer := find_own_mixer(algorithm)) is not None:
-        overlaps = cast(Gossip, algorithm.stepping_method).overlapped_steps > 0
+        overlaps = algorithm.stepping_method.overlapped_steps > 0
         for law in list_broken_laws(mixer, trial, overlaps=overlaps):
             raise ConfigError(f"{type(mixer).__name__} breaks the law {law}")
 

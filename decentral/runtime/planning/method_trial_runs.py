@@ -24,6 +24,7 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, LossAndGradient, Payload, Peer, Ticket
 from decentral.runtime.drivers.driver import AsynchronousRun, Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.node import Node
+from decentral.runtime.planning.method_loading import find_own_mixer
 from decentral.runtime.state_serialization import pack, unpack
 from decentral.runtime.step_checks import check_averaging_weight
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
@@ -113,7 +114,9 @@ class Trial:
             except (DecentralError, EndlessStepError):
                 raise
             except Exception as error:
-                raise ConfigError(f"{type(algorithm).__name__} failed: {describe_error(error)}") from error
+                raise ConfigError(
+                    f"{type(find_own_mixer(algorithm) or algorithm).__name__} failed: {describe_error(error)}"
+                ) from error
             finally:
                 gc.collect(1)  # makes Python warn now about coroutines that were never awaited
         return outcome, [str(warning.message) for warning in caught if "was never awaited" in str(warning.message)]

@@ -13,8 +13,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from decentral.compression.building import find_own_code
-from decentral.config import KeyPath, OwnCode, Transport
+from decentral.config import KeyPath, Transport
 from decentral.errors import ConfigError, MethodNotice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
@@ -25,7 +24,13 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.graph_fit import fit_graph
-from decentral.runtime.planning.method_loading import bind_to_graph, check_optimizer, check_survival, count_vertices
+from decentral.runtime.planning.method_loading import (
+    bind_to_graph,
+    check_optimizer,
+    check_survival,
+    count_vertices,
+    has_declared_bytes,
+)
 from decentral.runtime.planning.method_trial import try_method
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -35,6 +40,10 @@ from decentral.topology.topology import Topology
 
 PUSH_OVERHEAD_BYTES = 1 << 12
 """Bytes of a push besides the model: its header, and weights."""
+DECLARED_BYTES_NOTICE = (
+    "the compressor's bytes are declared: they count in results, in virtual time and on emulated links, but real links "
+    "carry the whole vector"
+)
 
 
 @dataclass(frozen=True)
@@ -245,7 +254,8 @@ def plan_node(
     optimizer_notice = check_optimizer(algorithm, keys.name, keys.optimizer)
     changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
     additions = _describe_additions(algorithm, keys)
-    notes = tuple(filter(None, (optimizer_notice, changes, additions, _describe_declared_size(algorithm))))
+    declared = DECLARED_BYTES_NOTICE if has_declared_bytes(algorithm) else ""
+    notes = tuple(filter(None, (optimizer_notice, changes, additions, declared)))
     if warns:
         for note in notes:
             warnings.warn(note, MethodNotice, stacklevel=find_stack_level())
@@ -267,14 +277,3 @@ def _describe_additions(algorithm: Algorithm, keys: MethodKeys) -> str:
     method = algorithm.stepping_method
     added = " and ".join(method.list_additions(method))
     return f"no paper describes {keys.name} with {added}, so no proof covers it" if added else ""
-
-
-def _describe_declared_size(algorithm: Algorithm) -> str:
-    """Return a notice if the method's compressor only declares the size of its messages; empty otherwise."""
-    section = getattr(algorithm.stepping_method, "compression", None)
-    if not isinstance(section, OwnCode) or isinstance(find_own_code(section), type):
-        return ""
-    return (
-        f"the bytes of {section.name} are declared: they count in results, in virtual time and on emulated links, but "
-        "real links carry the whole vector"
-    )

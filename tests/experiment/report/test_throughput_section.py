@@ -63,7 +63,7 @@ def labels(page: str) -> list[str]:
 def test_the_slowest_node_is_named_in_the_picture_and_who_cannot_see_it_hears_the_numbers(tmp_path: Path) -> None:
     page = checked(tmp_path, told(tmp_path))
     assert re.findall(r">(node \d: [\d.]+)<", section(page)) == ["node 2: 0.50"]
-    assert "steps per second of each node (wall time), log scale" in section(page)
+    assert "(wall time, log scale)" in section(page)
     paces, staleness = labels(page)
     assert "swift: slowest node 2 with 0.50, median 4.50, fastest 6.00" in paces
     assert "ddp: slowest node 0 with 0.45, median 0.45, fastest 0.45" in paces

@@ -120,6 +120,15 @@ class Damped(MessageMixer):
         return self.share * sum(weight * (y - sent) for weight, y in others)
 
 
+class Undecorated(Damped):
+    scale: float = 0.5
+
+
+class Untupled(Damped):
+    def encode(self, state: Tensor, x: Tensor, peer: Any) -> Any:
+        return state.copy_(x)
+
+
 class Shrinking(Damped):
     def compute_change(self, sent: Tensor, *arguments: Any) -> Any:
         return super().compute_change(sent, *arguments) - sent / 2

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from decentral import speedup
 from decentral.compression import RandomKey, Space, build_compressor
 from decentral.config.networks import LinkTable
 from decentral.config.registry import METHODS, class_of
@@ -21,12 +22,13 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
 from decentral.runtime.transport.frames import Header, RunInfo, write_frame
 from tests.algorithms.laws.methods import EXPERIMENT, build_settings, prepare_run
-from tests.algorithms.own_parts import parts
 from tests.experiment.checkpoint.asynchronous_runs import stopped
 from tests.experiment.checkpoint.runs import Place, metrics
+from tests.experiment.report.conftest import blank_curves  # noqa: F401
 from tests.integrations.loop.every_method import in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.integrations.loop.registry_script import WIRE, Script
+from tests.runtime.planning import own_parts as parts
 from tests.support.combinations import for_each, for_each_row
 
 pytestmark = [
@@ -101,6 +103,13 @@ def test_the_consensus_step_is_that_of_the_twin_and_the_size_is_called_declared(
     )
     assert own.consensus_step == coded.consensus_step == twin.consensus_step
     assert ["declared" in " ".join(each.notes) for each in (own, coded)] == [True, False]
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_a_table_for_a_paper_calls_the_bytes_declared(tmp_path: Path) -> None:
+    settings = BASE | {"algorithm": choco(parts.halves), "baselines": []}
+    speedup(settings, simulated=True, out=tmp_path / "run").write_report()
+    assert "as declared" in (tmp_path / "run/report-files/table-results.tex").read_text()
 
 
 def test_an_emulated_link_charges_the_declared_size() -> None:
@@ -178,6 +187,8 @@ def test_a_run_resumes_exactly(algorithm: dict[str, Any], tmp_path: Path) -> Non
         (choco({"name": parts.sample, "share": 0.25, "unbiased": True}), "not contractive"),
         (choco(lambda x: x), "at the top level of a module"),
         ({"name": "dsgd", "mixer": parts.halves}, "required: a class that extends decentral.MessageMixer"),
+        ({"name": "dsgd", "mixer": {"name": parts.Undecorated, "scale": 1}}, "write @dataclass"),
+        ({"name": "dsgd", "mixer": parts.Untupled}, "Untupled failed: .* takes a tuple of tensors"),
         ({"name": "dsgd", "mixer": parts.Shrinking}, "“equal models stay as they are”"),
         ({"name": "dsgd", "mixer": {"name": parts.Damped, "share": -1}}, "“models come closer”"),
         ({"name": "dsgd", "mixer": parts.Lopsided}, "“the mean of all models stays”"),
