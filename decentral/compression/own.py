@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
-from math import ceil, inf
+from math import ceil, inf, sqrt
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -31,8 +31,6 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 _MEASURED_ELEMENTS = 1 << 17
 """Elements of all draws by which an error is measured, within the bounds below on the number of draws."""
 _FEWEST_DRAWS, _MOST_DRAWS = 8, 256
-_BIAS_FACTOR = 4.0
-"""C counts as biased if the mean of some draws has so many times the squared error of an unbiased mean."""
 
 
 def build_own_compressor(code: Any, section: OwnCode, space: Space) -> Compressor:
@@ -80,7 +78,9 @@ def measure_error(compressor: Compressor) -> ErrorMeasure:
         error = compressor.unpack(compressor.pack(x, key), space.size, key) - x
         total += error
         squared_error += _square(error) / draws
-    return ErrorMeasure(squared_error / _square(x), _square(total) / draws <= _BIAS_FACTOR * squared_error)
+    # Without a bias, the errors are nearly orthogonal, the more so the longer they are, and their squares add up.
+    is_unbiased = _square(total) <= (1.2 + 30 / sqrt(space.size)) * draws * squared_error
+    return ErrorMeasure(squared_error / _square(x), is_unbiased)
 
 
 def _square(vector: Tensor) -> float:

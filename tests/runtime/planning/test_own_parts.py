@@ -86,6 +86,7 @@ def test_bounds_are_measured() -> None:
     )
     assert (kept.contraction, kept.variance) == (pytest.approx(0.25, rel=0.1), None)
     assert (scaled.contraction, scaled.variance) == (None, pytest.approx(3, rel=0.1))
+    assert build_compressor({"name": parts.sample, "share": 0.9}, Space(100_000, torch.float32)).variance is None
 
 
 def test_random_numbers_are_those_of_the_key_alone() -> None:
