@@ -171,7 +171,7 @@ class Session:
             replica = plan.build_replica(self.world, driver, run_number, sample_counts)
             watcher = self._build_watcher(world, replica, plan, run_number)
             loop = self.failures.build_loop(watcher, None if graph is None else graph.graph, self._list_watchers)
-            feed = Feed(world, driver.coordination, replica.node, has_own_pace=replica.has_own_pace)
+            feed = Feed(world, driver.coordination, replica.node, watcher.receipts, has_own_pace=replica.has_own_pace)
             gossip_optimizer = GossipOptimizer(optimizer, watcher, loop, EpochLoop(world, watcher, loop, feed))
             self.failures.share_state(replica)
             lone = siblings[0].lone if siblings else LoneParameters(model, world)

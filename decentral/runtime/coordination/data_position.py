@@ -7,6 +7,9 @@ far half of the work that a slow or absent node has left.
 Each node writes only its own record. It writes a claim first, and then reads the others' records. Of two nodes that
 claim the same batch, at least one sees that, and withdraws. Only a replica, at which writes arrive a little later, may
 let both keep a batch.
+
+A node that fails leaves claims behind. When the others have nothing left, they begin a new *turn*, in which the claims
+of earlier turns are void.
 """
 
 import json
@@ -38,14 +41,15 @@ class Record(NamedTuple):
 
     epoch: int = 0
     used_count: int = 0  # batches that the node has trained on
-    used: Spans = ()  # of common data: their numbers, and those that a checkpoint has named
+    used: Spans = ()  # of common data: their numbers, and those of other nodes that it vouches for
     claimed: Spans = ()  # these, and those that the node is going to use
+    turn: int = 0
 
     @classmethod
     def from_text(cls, text: str) -> "Record":
         """Parse a record from JSON."""
-        epoch, used_count, used, claimed = json.loads(text)
-        return cls(epoch, used_count, join_spans(used), join_spans(claimed))
+        epoch, used_count, used, claimed, turn = json.loads(text)
+        return cls(epoch, used_count, join_spans(used), join_spans(claimed), turn)
 
 
 def join_spans(*parts: Iterable[Sequence[int]]) -> Spans:
@@ -124,6 +128,16 @@ class DataPosition:
         self._next = None
         self.publish()
 
+    def begin_turn(self, turn: int) -> None:
+        """Give up this node's claims, and disregard those that other nodes have made in earlier turns."""
+        self.own = self.own._replace(claimed=self.own.used, turn=max(turn, self.own.turn))
+        self.publish()
+
+    def vouch_for(self, used: Spans) -> None:
+        """Tell all nodes that these batches are used, whichever node has used them."""
+        self.own = self.own._replace(used=join_spans(self.own.used, used), claimed=join_spans(self.own.claimed, used))
+        self.publish()
+
     def use(self, number: int | None = None) -> None:
         """Note that the node trains on a batch; `number` is None for a batch of the node's own data."""
         used = self.own.used if number is None else join_spans(self.own.used, [(number, number + 1)])
@@ -149,9 +163,15 @@ class DataPosition:
         """Return how many batches all nodes have used in this epoch, as of the last `read`."""
         return self.own.used_count + sum(record.used_count for record in self._list_others())
 
-    def count_held(self) -> int:
-        """Return how many batches this node has claimed, and not used yet."""
-        return count_numbers(self.own.claimed) - count_numbers(self.own.used)
+    def count_unused(self, batches: int) -> int:
+        """Return how many of an epoch's batches this node could claim in a new turn, as of the last `read`."""
+        return batches - count_numbers(self.join_used()) if self._shares_work and not self._is_behind() else 0
+
+    def _is_behind(self) -> bool:
+        return any(record.epoch > self.own.epoch for record in self._records.values())
+
+    def _join_others_claims(self) -> Spans:
+        return join_spans(*(each.used if each.turn < self.own.turn else each.claimed for each in self._list_others()))
 
     def count_unclaimed(self, batches: int) -> int:
         """Return how many of an epoch's batches this node could claim; others may have claimed some meanwhile."""
@@ -166,9 +186,9 @@ class DataPosition:
         """Return the gaps that this node may claim; none reaches from one share into the next."""
         if not self._shares_work:
             return _list_gaps(self.own.claimed, self._find_share(self._node, batches))
-        if any(record.epoch > self.own.epoch for record in self._records.values()):
+        if self._is_behind():
             return []
-        claimed = join_spans(self.own.claimed, *(record.claimed for record in self._list_others()))
+        claimed = join_spans(self.own.claimed, self._join_others_claims())
         starts = [self._find_share(node, batches).start for node in range(self._nodes)]
         gaps: list[range] = []
         for gap in _list_gaps(claimed, range(batches)):
@@ -195,11 +215,7 @@ class DataPosition:
         return range(0)
 
     def _is_contested(self, wanted: range) -> bool:
-        if not self._shares_work:
-            return False
-        is_over = any(record.epoch > self.own.epoch for record in self._records.values())
-        others = join_spans(*(record.claimed for record in self._list_others()))
-        return is_over or _list_gaps(others, wanted) != [wanted]
+        return self._shares_work and (self._is_behind() or _list_gaps(self._join_others_claims(), wanted) != [wanted])
 
     def _choose(self, gaps: list[range], batches: int) -> range:
         """Return the next batches of the node's own share or of its present gap, or else some of the largest gap."""

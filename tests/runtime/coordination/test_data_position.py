@@ -41,6 +41,19 @@ def test_a_process_that_is_started_again_goes_on_with_what_its_node_had_in_hand(
     assert sorted(used + use_up(second, 100, 100)) == [*range(100)]
 
 
+def test_a_new_turn_frees_what_a_failed_node_had_in_hand() -> None:
+    store = HashStore()
+    failed, *others = (DataPosition(store, node, 3, shares_work=True) for node in range(3))
+    used = use_up(failed, 100, 5)
+    held = failed.claim(100)
+    used += use_up(others[0], 100, 100)
+    others[0].publish()
+    assert others[0].count_unused(100) == len(held) > 0
+    for position in others:
+        position.begin_turn(1)
+    assert sorted(used + use_up(others[1], 100, 1) + use_up(others[0], 100, 100)) == [*range(100)]
+
+
 def test_nodes_that_take_the_same_steps_keep_to_their_shares() -> None:
     store = HashStore()
     shares = [use_up(DataPosition(store, node, 3, shares_work=False), 10, 10) for node in range(3)]

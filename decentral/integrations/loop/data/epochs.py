@@ -5,7 +5,8 @@ of `StepLoop`. After each part the nodes meet, and tell what they have left. The
 a script that was started again finds it, and so goes through the same parts.
 
 A node without a batch waits at the end of the part, if no other node needs its steps. Otherwise it asks all to end the
-part, and takes part in later steps without a gradient.
+part, and takes part in later steps without a gradient. If no node has a batch left, but a failed one has left some
+unused, a further part takes those.
 """
 
 import json
@@ -44,6 +45,7 @@ class _NodeStanding(NamedTuple):
     left: int
     job_step: int
     is_idle: bool
+    unused: int  # batches that no node is known to have used
 
 
 class EpochLoop:
@@ -135,7 +137,8 @@ class EpochLoop:
         feed = self.feed
         replica = self._replica
         is_idle = replica.works_on_request and not self._watcher.optimizer_steps  # as a hub, which never uses a batch
-        own = _NodeStanding(feed.epoch, feed.count_used(), feed.count_left(), self._loop.job_step, is_idle)
+        used = feed.count_used()
+        own = _NodeStanding(feed.epoch, used, feed.count_left(), self._loop.job_step, is_idle, feed.count_unused())
         rows = [_NodeStanding(*row) for row in self.gather("standing", own)]
         epoch = max(row.epoch for row in rows)
         if feed.epoch < epoch:  # its checkpoint is older, or it has missed the end of an epoch
@@ -144,7 +147,10 @@ class EpochLoop:
         working = [row for row in current if not row.is_idle] or current
         used = max(row.used for row in current)
         job_step = min(row.job_step for row in rows)  # a node may come back for a later round
-        self.standing = Standing(epoch, used, max(row.left for row in working), job_step, len(rows))
+        left = max(row.left for row in working)
+        if not left and (left := min(row.unused for row in current)) and feed.epoch == epoch:
+            feed.begin_turn(self._loop.calls + 1)
+        self.standing = Standing(epoch, used, left, job_step, len(rows))
         return self.standing
 
     def gather(self, name: str, value: Any) -> list[Any]:

@@ -14,6 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 from torch.utils.data import DistributedSampler
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.data.receipts import Receipts
 from decentral.runtime.coordination.data_position import DataPosition, count_numbers, join_spans
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
@@ -40,6 +41,7 @@ class Feed:
     Args:
         has_own_pace: whether nodes compute different numbers of gradients.
         node: its method is told whether all nodes are known to draw from one shuffled data set.
+        receipts: if the method has them, a batch of common data counts as used only when its pass has finished.
 
     Attributes:
         has_loaded: whether the position stems from a checkpoint.
@@ -47,10 +49,13 @@ class Feed:
         rereads: whether own data are read up to the position after a resume; otherwise they begin anew.
     """
 
-    def __init__(self, world: World, coordination: Coordination, node: Node, *, has_own_pace: bool) -> None:
+    def __init__(
+        self, world: World, coordination: Coordination, node: Node, receipts: Receipts | None, *, has_own_pace: bool
+    ) -> None:
         self._world = world
         self._coordination = coordination
         self._node = node
+        self._receipts = receipts
         self._shares_work = has_own_pace or world.transport.survive
         self._loader: Iterable[Any] | None = None
         self._sampler: DividedSampler | None = None
@@ -99,6 +104,9 @@ class Feed:
         self._sampler = next((sampler for sampler in samplers if isinstance(sampler, DividedSampler)), None)
         self._loader = loader
         self._node.peer.has_same_data = self._sampler is not None or any(split.shuffle for split in splits)
+        if self._receipts is not None and self.is_common:
+            self._receipts.settle()
+            self._receipts.position = self.position
         own = self.position.own
         if self._batches is not None or (self._batch_count and own.used):
             self.move_to(own.epoch, own.used_count, own.used, self._batch_count)
@@ -115,9 +123,19 @@ class Feed:
         self._batch_count = batch_count if self._sampler is None else self._sampler.batch_count
         scale = self._batch_count / batch_count if batch_count else 1
         self.position.move_to(epoch, used_count, join_spans([round(a * scale), round(b * scale)] for a, b in used))
+        self._drop_batches()
+
+    def begin_turn(self, turn: int) -> None:
+        """Take up the batches that failed nodes have left; see `DataPosition.begin_turn`."""
+        self.position.begin_turn(turn)
+        self._drop_batches()
+
+    def _drop_batches(self) -> None:
         self._batches = None
         for queue in (self._ahead, self._claimed, self._loading):
             queue.clear()
+        if self._receipts is not None:
+            self._receipts.forget()
 
     def _open(self) -> Iterator[Any]:
         """Return the iterator over this epoch's remaining batches, and begin it if there is none."""
@@ -160,7 +178,7 @@ class Feed:
             return max(self._count_own() - self.position.own.used_count, 1) if self.has_more() else 0
         left = 0
         if self._world.ranks.is_first:
-            left = self.position.count_held() + self.position.count_unclaimed(self._batch_count)
+            left = len(self._claimed) + len(self._loading) + self.position.count_unclaimed(self._batch_count)
         return int(self._world.ranks.max(_CALL, left))
 
     def _count_own(self) -> int:
@@ -179,7 +197,8 @@ class Feed:
                 self.position.use()
             elif found := [*islice(self._open(), 1)]:
                 batches += found
-                self.position.use(self._loading.popleft())
+                use = self.position.use if self._receipts is None else self._receipts.hold
+                use(self._loading.popleft())
             else:
                 self._batches = None  # a node that returns may free some batches
         return batches
@@ -196,9 +215,15 @@ class Feed:
 
     def count_used(self) -> int:
         """Publish this node's position, and return how many batches all nodes have used in this epoch."""
+        if self._receipts is not None:
+            self._receipts.settle()
         self.position.publish()
         self.position.read()
         return self.position.sum_used() if self._sampler is None else count_numbers(self.position.join_used())
+
+    def count_unused(self) -> int:
+        """Return how many batches of common data a new turn would free, as of the last `count_used`."""
+        return self.position.count_unused(self._batch_count) if self.is_common else 0
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return the position in plain numbers; None if no loader has been used."""

@@ -16,7 +16,9 @@ class SurvivingDDPWatcher(DDPWatcher):
     _reducer: SurvivingGradients
 
     def _build_reducer(self, world: World, number: int) -> SurvivingGradients:  # noqa: ARG002
-        return SurvivingGradients(self.replica, self._may_send, self._see_average_begin)
+        reducer = SurvivingGradients(self.replica, self._may_send, self._see_average_begin)
+        self.receipts = reducer.receipts
+        return reducer
 
     def _check_and_begin(self, *, is_late: bool) -> None:
         if not self._node.is_prepared:

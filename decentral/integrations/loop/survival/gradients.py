@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.data.receipts import Receipts
 from decentral.integrations.loop.ddp.bucket_gradients import BucketGradients
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
 from decentral.patches.lazy_dynamo import exclude_from_compilation
@@ -54,6 +55,7 @@ class SurvivingGradients(BucketGradients):
         self._means: Means | None = None  # of the last pass, if a member was idle in it
         self._optimizer = replica.local.example
         self._pace = Pace()
+        self.receipts = Receipts()
         self.is_idle = False
         self._is_dividing = False  # within `iterate_microbatches`
         self._is_last = True  # whether no further microbatch is to be added to the next backward pass
@@ -124,7 +126,7 @@ class SurvivingGradients(BucketGradients):
         own, self._own = self._own, {}
         buckets, self._joined = self._joined, []
         flags = [gradient is not None for gradient in own.values()]
-        tally = passes.finish([self.is_idle, *flags], [self._pace.pop_seconds()])
+        tally = passes.finish([self.is_idle, *flags], [self._pace.pop_seconds(), *self.receipts.write()])
         self._means = None
         if tally is None and passes.view is not None:
             for parameter, gradient in own.items():
@@ -132,9 +134,11 @@ class SurvivingGradients(BucketGradients):
             return False
         if tally is None:  # the script goes on to its step, which the node then leaves out
             self._node.has_lost_gradient = True
+            self.receipts.see_loss()
             torch._foreach_zero_(buckets)
             return True
-        passes.seconds = {node: seconds for node, (seconds,) in tally.numbers.items()}
+        passes.seconds = {node: row[0] for node, row in tally.numbers.items()}
+        self.receipts.see_pass({node: row[1:] for node, row in tally.numbers.items()})
         has_idle_member, *are_used = tally.flags
         for parameter, is_used in zip(own, are_used, strict=True):
             parameter.grad = parameter.grad if is_used else None

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
+from decentral.integrations.loop.data.receipts import Receipts
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.optimizers.closures import repeat_closure
 from decentral.integrations.loop.watch.common_values import CommonValues
@@ -71,7 +72,10 @@ class Watcher:
         has_exited: True if the script has called `sys.exit` within a round, as the handler of a signal may.
         has_just_returned: True from the node's return to the job until it begins a round with the others.
         before_return: called before the node may give up its state for a neighbor's, to come back to the job.
+        receipts: of the batches in each step, if the method tells them.
     """
+
+    receipts: Receipts | None = None
 
     def __init__(self, world: World, replica: Replica, neighbors: Sequence[int]) -> None:
         self.replica = replica

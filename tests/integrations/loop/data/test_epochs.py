@@ -18,7 +18,10 @@ from decentral.config.registry import METHODS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import job
 from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
+from tests.integrations.loop.ddp.cut_jobs import CutJob
 from tests.integrations.loop.every_method import NODES, Loop, in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
@@ -233,3 +236,31 @@ def test_very_unequal_batches_get_a_warning(small: int, is_told: bool, event_log
     lines = [record.getMessage() for record in event_log.records if vars(record).get("event") == "unequal_batches"]
     assert len(lines) == is_told
     assert all("128 times as large as those of node 2" in line for line in lines)
+
+
+def test_the_surviving_trees_apply_each_sample_once() -> None:
+    """Each sample has a weight of its own, which its step lowers by one over the number of nodes that finish it."""
+    samples = range(120)
+
+    def run(world: World) -> Tensor:
+        session = Session(world)
+        model = torch.nn.Embedding.from_pretrained(torch.zeros(len(samples), 1), freeze=False)  # type: ignore[no-untyped-call]
+        inner = torch.optim.SGD(model.parameters(), lr=1)
+        _, optimizer = session.wrap(model, inner, algorithm={"name": "tree-allreduce", "bits": 32}, topology="complete")
+        node: Any = session.find_wrapped(model).replica.node
+        # Node 0 is cut off before it has sent its gradient, and when the others can finish without it.
+        saboteur = CutJob([100, 1, 1] if world.rank == 0 else []).sabotage(node)
+        loader = DataLoader(samples, batch_sampler=EpochSampler(samples, 1))  # type: ignore[arg-type]
+        for batch in optimizer.epoch(loader, 0):
+            next(saboteur, None)
+            optimizer.zero_grad()
+            model(batch).sum().backward()
+            optimizer.step()
+            if len(node.readmission.keeper.views.links) < 2:
+                sleep(0.01)  # leave the processor to the node that comes back
+        session.close()
+        return model.weight.detach()
+
+    weights = on_ranks(3, run, wire="shared-memory", survive=True)[1]
+    assert {round(-1 / weight, 3) for weight in weights.flatten().tolist() if weight} == {2, 3}
+    assert weights.count_nonzero() == len(samples)

@@ -1,4 +1,4 @@
-"""An epoch on four processes sees nearly each sample once, although one is slow, and one is killed or never there."""
+"""An epoch on four processes sees each sample, although one is slow, and one is killed or never there."""
 
 import json
 import sys
@@ -67,7 +67,7 @@ with decentral.evaluate_averaged(model):
 @pytest.mark.parametrize("event", ["return", "death", "vacancy"])
 @pytest.mark.parametrize("algorithm", ["streaming", "dsgd", "tree-allreduce"])
 @pytest.mark.parametrize("loop", ["own", "trainer"])
-def test_an_epoch_sees_nearly_each_sample_once(loop: str, algorithm: str, event: str, tmp_path: Path) -> None:
+def test_an_epoch_sees_each_sample_once(loop: str, algorithm: str, event: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     supervise = sys.executable, *SUPERVISE, "--nproc", 4, "--restarts", int(event == "return")
     code, log = run(tmp_path, *supervise, "train.py", loop, algorithm, SAMPLES, event)
@@ -75,8 +75,9 @@ def test_an_epoch_sees_nearly_each_sample_once(loop: str, algorithm: str, event:
     counts = Counter(number for file in tmp_path.glob("seen-*") for number in file.read_text().split())
     repeated = sum(count > 1 for count in counts.values())
     print(f"seen: {len(counts) / SAMPLES:.2%}, twice: {repeated / SAMPLES:.2%}")  # noqa: T201
-    assert len(counts) >= (SAMPLES if event == "vacancy" else 0.98 * SAMPLES)
-    assert repeated <= 0.03 * SAMPLES
+    is_exact = event == "vacancy" or algorithm == "tree-allreduce"
+    assert len(counts) >= SAMPLES - (0 if is_exact else 4)  # with gossip, the batch in hand may count as used
+    assert repeated <= (0 if is_exact else 0.03 * SAMPLES)
     results = [file.read_text() for file in tmp_path.glob("result-*")]
     assert (len(results), len({*results})) == (3 if event == "death" else 4, 1), log
     assert (tmp_path / "returned").exists() == (event == "return")

@@ -105,7 +105,7 @@ class CutJob:
         _, optimizer = session.wrap(model, inner, algorithm=algorithm, topology=self.topology)
         node: Any = session.find_wrapped(model).replica.node
         record = Record()
-        saboteur = self._sabotage(node)
+        saboteur = self.sabotage(node)
         self._count_late_passes(node)
         for step in optimizer.steps(MOST_STEPS, scheduler=scheduler):
             if world.rank == 0 and not next(saboteur, False):
@@ -125,7 +125,7 @@ class CutJob:
         session.close()
         return record
 
-    def _sabotage(self, node: Any) -> Iterator[bool]:
+    def sabotage(self, node: Any) -> Iterator[bool]:
         """Advance once before each step."""
         keeper = node.readmission.keeper
         send: Callable[..., None] = keeper.mail.send
