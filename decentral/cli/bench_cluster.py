@@ -91,4 +91,6 @@ def _print(document: Document, _: Path) -> None:
         for row in document["methods"]
     ]
     print_table(("method", "step, s", "relative throughput", "min, max"), rows)
+    for row in document["methods"]:
+        stdout().print(f"{row['name']}: {row['script']}")
     stdout().print("A step is one minibatch. The table shows throughput only, not sample efficiency.", style="dim")

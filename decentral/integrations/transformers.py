@@ -12,14 +12,14 @@ from typing import Any
 import torch
 from accelerate import DistributedType
 from torch.optim import Optimizer
-from transformers import TrainerCallback
+from transformers import PrinterCallback, ProgressCallback, TrainerCallback
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api, job
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.integrations.mistakes import entry_point
 from decentral.integrations.trainers.job_events import SignalCheckpoint
-from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, saves_alone, use_merged
+from decentral.integrations.trainers.merged_model import hold_merged, is_printed, read_metrics, saves_alone, use_merged
 from decentral.integrations.trainers.node_state import (
     NodeState,
     check_same_step,
@@ -128,6 +128,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         for place, callback in enumerate(callbacks):
             if getattr(callback, "jit_manager", None) is not None:
                 callbacks[place] = SignalCheckpoint(callback, lambda: self._wrapped)
+            elif type(callback) in (PrinterCallback, ProgressCallback):
+                wrap_method(callback, "on_log", _print_briefly)
 
     @property
     def _wrapped(self) -> WrappedModel | None:
@@ -313,3 +315,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             self._pace.steps.close()
         self._leave_training_mode()
         hold_merged(self._trainer.model)
+
+
+def _print_briefly(on_log: Callable[..., None], *positional: Any, logs: dict[str, Any], **named: Any) -> None:
+    on_log(*positional, logs={name: value for name, value in logs.items() if is_printed(name)}, **named)

@@ -74,6 +74,7 @@ def test_chosen_rows_have_their_shares_of_a_plain_loop(tmp_path: Path) -> None:
     plain, *rows = result.json["methods"]
     assert [row["name"] for row in rows] == names
     assert result.json["parameters"] == 12 * 41**2
+    assert rows[0]["script"] == "wrap(model, optimizer, algorithm='dsgd', topology='ring')"
     for row in rows:
         assert row["shares"] == [row["share_of_steps"]] == [pytest.approx(plain["step_s"] / row["step_s"])]
 

@@ -29,6 +29,7 @@ from torch.optim import SGD, Optimizer
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
+from decentral.config.section import Section
 from decentral.experiment.benchmarks.baselines import Step, wrap_in_decent_dp
 from decentral.experiment.benchmarks.large import PLAIN
 from decentral.experiment.benchmarks.large_model import LayerSleep
@@ -46,6 +47,11 @@ from decentral.runtime.trees.meter import FIRST_REVIEW
 
 DECENT_DP = "decent-dp"
 TREE_HOOK = "tree_hook"
+_SCRIPTS = {
+    PLAIN: "no communication",
+    TREE_HOOK: "torch's DDP, with model.register_comm_hook(TreeState(), tree_hook)",
+    DECENT_DP: "the package decent-dp",
+}
 _UNTIMED_EXCHANGES = 3  # DDP forms its buckets after the first, and PowerSGD begins with the third
 _UNTIMED_STEPS = {"streaming": 12, "tree-allreduce": FIRST_REVIEW}  # they measure their links; streams then fill them
 LAYERS = 12
@@ -145,7 +151,9 @@ def bench_cluster(
         TREE_HOOK: timer.time_tree_hook,
         DECENT_DP: timer.time_decent_dp,
     }
+    scripts = {**_SCRIPTS}
     for method in resolve_methods(experiment):
+        scripts[method.label] = _describe_script(method)
         turns[method.label] = partial(timer.time_ddp if method.algorithm.name == "ddp" else timer.time_wrapped, method)
     times_s: dict[str, list[float]] = {name: [] for name in names}
     with closing(build_driver(world, None, experiment_digest(experiment), 0)) as driver:
@@ -168,8 +176,18 @@ def bench_cluster(
         "transport": world.transport.name,
         "network": None if lab is None else lab.model_dump(),
         "versions": collect_versions(),
-        "methods": [describe_turns(name, times_s[name], times_s[PLAIN]) for name in names],
+        "methods": [describe_turns(name, times_s[name], times_s[PLAIN]) | {"script": scripts[name]} for name in names],
     }
+
+
+def _describe_script(method: ResolvedMethod) -> str:
+    """Return the call by which a script gets a row's method."""
+    sections: dict[str, Section] = {"algorithm": method.algorithm}
+    if method.algorithm.name != "ddp":
+        sections["topology"] = method.topology
+    values = {key: to_arguments(section) for key, section in sections.items()}
+    arguments = (f"{key}={value if len(value) > 1 else value['name']!r}" for key, value in values.items())
+    return f"wrap(model, optimizer, {', '.join(arguments)})"
 
 
 def describe_turns(name: str, steps_s: list[float], plain_steps_s: list[float]) -> dict[str, Any]:

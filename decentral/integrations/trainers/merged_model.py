@@ -53,3 +53,9 @@ def read_metrics(model: nn.Module) -> dict[str, int | float]:
         for number, wrapped in enumerate(api.list_wrapped(model))
         for name, value in wrapped.read_statistics().items()
     }
+
+
+def is_printed(name: str) -> bool:
+    """Return whether a logged value belongs on the terminal too; of ours, only the gain and the waits do."""
+    group, _, statistic = name.partition("/")
+    return group.rstrip("0123456789") != "decentral" or statistic in ("speedup", "waited_s")

@@ -3,7 +3,7 @@
 from typing import Any
 
 import torch
-from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainingArguments
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.utils.logging import disable_progress_bar
 
 from decentral.integrations.transformers import wrap_trainer
@@ -22,6 +22,5 @@ def build_trainer(wrapping: dict[str, Any], model: Any = None, data: Any = SAMPL
     torch.manual_seed(0)
     arguments = TrainingArguments(**{"output_dir": "out"} | OPTIONS | options)
     trainer = Trainer(model or LlamaForCausalLM(LLAMA), arguments, train_dataset=data, eval_dataset=SAMPLES[:10])
-    trainer.remove_callback(PrinterCallback)
     wrap_trainer(trainer, **wrapping)
     return trainer

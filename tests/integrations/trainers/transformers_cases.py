@@ -1,9 +1,12 @@
 """The Trainer of transformers on two ranks; `test_trainers` starts them."""
 
+import re
 import warnings
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from copy import deepcopy
 from importlib import import_module
+from io import StringIO
 from pathlib import Path
 from time import sleep
 from types import SimpleNamespace
@@ -65,7 +68,9 @@ def resumes_exactly_with_any_method() -> None:
 def evaluates_saves_and_ends_with_the_merged_model() -> None:
     choco = {"name": "choco", "compression": "top-k", "consensus_step": 0.1}
     trainer = build_trainer({"algorithm": choco}, load_best_model_at_end=True, logging_steps=4, **EVERY_FOUR)
-    trainer.train()
+    with redirect_stdout(StringIO()) as printed:
+        trainer.train()
+    assert {*re.findall(r"decentral/(\w+)", printed.getvalue())} == (set() if decentral.rank() else {"waited_s"})
     assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
     assert is_same_on_ranks(flatten(trainer.model))
     assert trainer.state.log_history[0]["decentral/steps"] == 4
