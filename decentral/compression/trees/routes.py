@@ -10,7 +10,6 @@ from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import ArrayLike
 
 from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
 from decentral.compression.trees.header import count_header_bytes
@@ -80,7 +79,7 @@ class BucketRoutes:
         self.sizes = (self.norm_bytes * sends_norms, sum(blocks) * self.block_bytes)
         self.hops, self.block_buffer = plan_hops(packing, node, self.parts, self.block_bytes)
         self.bytes_sent = count_vector_bytes(packing, node, self.sizes[0])
-        self.bytes_sent += _count_sent(packing, node, blocks) * self.block_bytes
+        self.bytes_sent += int(packing.count_neighbors(node) @ blocks) * self.block_bytes
 
     def list_pieces(self, chunk: Chunk) -> list[Piece]:
         """Return the parameters' blocks in a chunk."""
@@ -111,10 +110,4 @@ def locate_norms(matrices: Sequence[Matrix]) -> list[int]:
 
 def count_vector_bytes(packing: Packing, node: int, nbytes: int) -> int:
     """Return the bytes that a node sends in the all-reduce of a vector of bytes, such as the norms or a mask."""
-    return _count_sent(packing, node, np.diff(divide_among_trees(packing, nbytes)))
-
-
-def _count_sent(packing: Packing, node: int, sizes: ArrayLike) -> int:
-    """A node sends each tree's part once to each of its neighbors in that tree."""
-    degrees = (packing.parents[:, node] >= 0) + (packing.parents == node).sum(1)
-    return int(degrees @ sizes)
+    return int(packing.count_neighbors(node) @ np.diff(divide_among_trees(packing, nbytes)))

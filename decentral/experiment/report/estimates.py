@@ -70,10 +70,15 @@ class EstimateTable:
     rows: list[EstimateRow]
     unfit_rows: Sequence[EstimateRow] = ()
 
+    @property
+    def all_rows(self) -> list[EstimateRow]:
+        """The rows with results, and then the others."""
+        return [*self.rows, *self.unfit_rows]
+
     def to_records(self) -> list[dict[str, Any]]:
         """Return a dict for each row, with the ends of a range as `_min` and `_max`, of an interval `_low`, `_high`."""
         records = []
-        for row in [*self.rows, *self.unfit_rows]:
+        for row in self.all_rows:
             record = {**row.values, "method": row.method, "baseline": row.baseline, "seeds": row.seeds}
             record |= {"does_not_apply": row.unfit_reason} if self.unfit_rows else {}
             for column in self.columns:

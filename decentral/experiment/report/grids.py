@@ -64,8 +64,7 @@ def build_grids(table: EstimateTable) -> list[Grid]:
     """Return a grid for each result; without keys, a single one with a column for each result."""
     if table.keys:
         return [_build_grid(table, column) for column in table.columns]
-    all_rows = [*table.rows, *table.unfit_rows]
-    rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in all_rows]
+    rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.all_rows]
     legend = f"{RANGES} Ratios show a {CONFIDENCE:.0%} confidence interval instead, with {FEWEST_PAIRS} or more seeds."
     titles = [column.heading for column in table.columns]
     return [Grid("results", "Results", legend, ["Method"], titles, rows, _explain_unfit(table), explains_dashes=False)]
@@ -90,7 +89,7 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
     others = table.list_other_keys(across)
     cells: dict[tuple[str, ...], dict[str, Cell]] = {}
     titles: dict[str, None] = {}
-    for row in [*table.rows, *table.unfit_rows]:
+    for row in table.all_rows:
         title = format_values(row.values, [across])[0]
         titles[title] = None
         cells.setdefault((*format_values(row.values, others), format_name(row.method)), {})[title] = _format(

@@ -61,10 +61,14 @@ class Packing:
         children = np.flatnonzero((self.parents == node).any(axis=0))
         return sorted({*children.tolist(), *self.parents[:, node].tolist()} - {-1})
 
+    def count_neighbors(self, node: int) -> Integers:
+        """Return `(trees,)`, a node's neighbors in each tree. It sends the tree's part once to each of them."""
+        degrees: Integers = (self.parents == node).sum(axis=1) + (self.parents[:, node] >= 0)
+        return degrees
+
     def count_copies(self, node: int) -> float:
         """Return how many copies of the whole message a node sends in one all-reduce. It receives as many."""
-        degrees = (self.parents == node).sum(axis=1) + (self.parents[:, node] >= 0)
-        return math.fsum(self.weights * degrees)
+        return math.fsum(self.weights * self.count_neighbors(node))
 
     def to_json(self) -> str:
         """Return the text from which `parse` restores this packing exactly."""
