@@ -4,7 +4,7 @@ python -m launch.benchmarks.many_nodes CHECKOUT [CASE ...]
 
 The column "earlier" times the code in CHECKOUT without `vectorize`; pass `.` if you have no other version to compare.
 The programs take turns, each in its own process. Times are medians, without start-up and evaluations.
-docs/results/scale.md has the table.
+docs/results/overhead.md has a summary.
 """
 
 import json

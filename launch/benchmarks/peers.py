@@ -1,7 +1,8 @@
 """decentral against torchft and hivemind in the network lab: `python -m launch.benchmarks.peers --help`, as root.
 
 All run the same training loop, and the other two are installed into separate environments. Finished runs are not
-repeated. docs/results/peers.md explains the columns.
+repeated. Times exclude start-up and the final average. Goodput is the steps taken, including those that a library
+discards, divided by the steps that fit into the run. docs/results/fine-tuning.md has a summary.
 """
 
 import json

@@ -1,4 +1,29 @@
-"""The tasks of `launch.benchmarks.recipes`, each with a recipe as one would write it for DDP."""
+"""The tasks of `launch.benchmarks.recipes`, each with a recipe as one would write it for DDP.
+
+The public programs of docs/results/recipes.md are not among them. They ran under torchrun with gloo and torch 2.13,
+with and without `model.register_comm_hook(decentral.TreeState(), decentral.tree_hook)`; nanoGPT has
+`TreeState("ring")`. The text is 2 million characters of Debian's dict-gcide without repeated spaces, the last tenth for
+validation. The images are the first 4,096 training and 1,024 test images of Fashion-MNIST, one folder per class.
+
+karpathy/nanoGPT at 3adf61e1, train.py, without a CUDA device or `device_ids`, at seeds 1337, 1437 and 1537. It reads
+the text as shakespeare_char:
+
+    config/train_shakespeare_char.py --backend=gloo --device=cpu --dtype=float32 --compile=False --n_layer=2 --n_head=2
+    --n_embd=64 --block_size=32 --batch_size=8 --gradient_accumulation_steps=4 --dropout=0.0 --learning_rate=5e-3
+    --min_lr=5e-4 --warmup_iters=30 --max_iters=300 --lr_decay_iters=300 --eval_interval=300 --eval_iters=100
+
+karpathy/llama2.c at 350e04fe, train.py, with the same changes and gloo instead of NCCL. It reads the text as two shards
+of ASCII codes, and the seed changes only the initial model:
+
+    --device=cpu --dtype=float32 --compile=False --vocab_source=custom --vocab_size=128 --dim=64 --n_layers=2
+    --n_heads=4 --n_kv_heads=2 --max_seq_len=32 --batch_size=4 --gradient_accumulation_steps=6 --learning_rate=5e-3
+    --warmup_iters=25 --max_iters=250 --eval_interval=250 --eval_iters=100
+
+pytorch/examples at 77f55b91, imagenet/main.py, at seeds 0, 1 and 2. DDP runs on the CPU, images are resized to 32
+pixels without random crops, the learning rate decays after 2 epochs, and the validation loss is averaged over ranks:
+
+    -a shufflenet_v2_x0_5 -j 0 --epochs 3 -b 32 --lr 0.02 --dist-url env:// --dist-backend gloo --no-accel --seed 0
+"""
 
 from dataclasses import dataclass, replace
 from typing import Any

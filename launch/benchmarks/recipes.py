@@ -4,7 +4,8 @@ python -m launch.benchmarks.recipes [TASK ...]
 
 Sample efficiency is the samples that DDP needs for a test loss, divided by those that the method needs. DDP's samples
 are interpolated between complete runs of several lengths. Each run is stored, so the command resumes after an
-interruption. docs/results/recipes.md has the table.
+interruption. docs/results/recipes.md has the table. The lengths differ by factors of 1.4, and values from 1 to 1.05 are
+extrapolated. A cell is "flat" if DDP's loss falls by less than 1 percent when it trains 1.4 times as long.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """What a rank costs in jobs of several sizes: `python -m launch.benchmarks.scale [PART]...`, on Linux.
 
 Ranks are forked processes on a ring, linked by gloo, or by TCP with `survive`. The parts are `ranks` (of a wrapped
-loop), `experiment`, `virtual` and `memory`. docs/results/scale.md has a table.
+loop), `experiment`, `virtual` and `memory`. docs/results/overhead.md has a summary.
 """
 
 import json

@@ -1,7 +1,8 @@
 """`streaming` on real links: `python -m launch.benchmarks.streaming [steps] [costs]`, as root on an idle machine.
 
 `steps` times padded loops of `streaming` and its baselines, interleaved, on three kinds of links. `costs` measures CPU
-time and memory in loops without padding. docs/results/situations.md explains the columns.
+time and memory in loops without padding. Throughput is relative to no communication. For streams, only averaged
+elements count toward a link's utilization.
 """
 
 import json

@@ -1,4 +1,18 @@
-"""The tables and the plot of the situations: a summary for the README, and all methods for the page of results."""
+"""The tables and the plot of the situations: a summary for the README, and all methods for the page of results.
+
+The baselines of the table are:
+
+- Streaming DiLoCo: our variant, built on our streams, with one group, nodes at their own speeds, and tuned bits.
+- SparseLoCo: an all-gather of the signs of the largest 2.5 % of the changes (0.5 % on 64 nodes), each averaged over its
+  senders. The paper's 1.6 % in 2 bits does far worse in such short runs.
+- DiLoCo and local SGD: a periodic all-reduce in bf16.
+- FedBuff: bf16 messages, and a parameter server that does not train.
+- PowerSGD: bf16 factors, with tuned rank and gradient accumulation.
+- `tree-allreduce`: on all links, with tuned bits and gradient accumulation.
+- One node: the first node with all samples. It is among the fastest, and never fails.
+- DDP: bf16 gradients, with or without tuned accumulation.
+- Fast nodes only, stored as `slow nodes left out`: `streaming` on the fast nodes, or on one site.
+"""
 
 from statistics import median
 
