@@ -1,4 +1,7 @@
-"""What the runtime may know of a method. It asks for these traits, never for a method's class or name."""
+"""What the runtime may know of a method. It asks for these traits, never for a method's class or name.
+
+A *trait* is a property that a method declares, such as whether it is asynchronous.
+"""
 
 from collections.abc import Collection
 from typing import ClassVar

@@ -1,7 +1,7 @@
 """The processor time and the memory that free-running streams take, as functions of the model's size.
 
 The streams limit their memory by `count_room`. Virtual time and `decentral explain` estimate time by `compute_pass_s`.
-`decentral bench large` measures both; docs/results/large-streams.md has its figures and their hardware.
+`decentral bench large` measures both.
 """
 
 from math import ceil

@@ -1,6 +1,9 @@
 """A member's side of an exchange of free-running streams: it answers the owner's request, and applies the reply.
 
 `StreamResponder` calls these functions, in whichever thread holds the driver's lock. They never touch the model.
+
+A fragment is in one exchange at a time. Serving a second stream too would split the fragment's weight between two
+means, so the member would send the whole fragment for little effect. Declining costs about a hundred bytes.
 """
 
 from math import inf

@@ -20,6 +20,11 @@ With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So the one vector 
 form the momentum may also grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
 
 A reset of a parameter is no progress (`interface/resets.py`). Its next snapshot has w = 0: the mixer moves a to s.
+
+Each node keeps its own b. With one for each group, a change of members would shift the group's mean, and that shift
+would count as progress. The momentum grows since full momentum from the first step costs more in long runs with Adam
+than the warm-up does. There is no other remedy for drift: those that `launch.benchmarks.drift_study` compares gain
+little or do harm.
 """
 
 from dataclasses import dataclass, field

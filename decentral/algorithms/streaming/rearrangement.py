@@ -8,6 +8,8 @@ Each end decides by what it knows. Until both know of a pair, its requests are d
 
 Members that have left a group also average with each other. A member returns to its group once its pair is fast, but
 stays away longer each time. Pairs have indices after those of the configured streams.
+
+Groups are not planned anew during a run, since all nodes would need the same measurements for that.
 """
 
 from math import inf
@@ -18,7 +20,7 @@ from decentral.algorithms.streaming.state import OwnerPoll
 from decentral.algorithms.streaming.streaming_node import StreamingNode
 from decentral.compression.stream_codes import FULL_BITS
 
-SLOWER = 12.0
+SLOWER = 12.0  # fitted on one of the networks on which the manual compares plans
 """A member is slow in a period if its quickest answer takes this many times as long as those of the fast members."""
 SLOW_PERIODS = 2
 """A member is told to leave its group after this many slow periods in a row."""

@@ -8,6 +8,9 @@ A node that is slow, or evaluates, is asked for fragments that have no snapshot.
 it has used, plus the changes since. The shadow keeps this as base + offset. The base is a whole model; with an outer
 momentum it is the momentum's anchor, which saves a second copy. The offset is the small remainder, in 8 bits. The next
 snapshot makes good both the offset's rounding and the steps that such an offer lacks.
+
+Other threads cannot use the model itself: the script may change it at any time, and a GPU may still be computing it.
+Encoding the offers within the step would need no shadow, but a slow or paused member could then not answer.
 """
 
 from collections import deque

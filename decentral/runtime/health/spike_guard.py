@@ -8,6 +8,9 @@ model: it compares sketches, which are short vectors that `ChangeMeter` computes
 A jump is accepted if most nodes show a similar one. Otherwise it is a spike. Under `survive`, the node then leaves
 before it sends, and comes back with a neighbor's model. Without `survive`, there is only a warning. `Node` calls the
 guard in the training thread.
+
+The sender checks, and not the receiver. A receiver may see only fragments or compressed differences, in which it cannot
+tell the sender's own step from gossip. By then, the spike would also have reached the other neighbors.
 """
 
 from collections import deque

@@ -11,6 +11,8 @@ are sent. All communication is by sums over the nodes:
 The result is less than half as far from the mean as the models are, and nearer in numbers on which they agree. Its
 error is random, so it raises the loss far less than the models' differences do. A block that is the same at all nodes
 is not sent, and keeps its bits.
+
+Differences from a stream's reference would not do here: where groups overlap, no reference is common to all nodes.
 """
 
 from collections.abc import Iterator, Mapping

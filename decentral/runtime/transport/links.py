@@ -1,5 +1,7 @@
 """Links carry frames between two neighbors. Each edge of the graph has its own link.
 
+One group of all ranks would connect every pair, and one broken connection would break that whole group.
+
 A frame is a header and a payload in one tensor of bytes (see `frames.py`). An outgoing frame comes from the node's
 `FramePool`. A received frame belongs to its link, and the node gives it back by `Link.release`. The subclasses of
 `Link` are in `media/`.

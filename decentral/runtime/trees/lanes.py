@@ -2,6 +2,8 @@
 
 All ranks deal their buckets to the lanes in the same turn, and each lane has its own order of messages to each
 neighbor. So nothing that is sent depends on timing.
+
+A *lane* is a thread, or a CUDA stream, that averages one bucket at a time.
 """
 
 from abc import ABC, abstractmethod

@@ -1,4 +1,7 @@
-"""A rank's place among the trees: its node, its neighbors, and its counterparts in other nodes."""
+"""A rank's place among the trees: its node, its neighbors, and its counterparts in other nodes.
+
+A *counterpart* is the rank with the same index in another node.
+"""
 
 from dataclasses import dataclass
 

@@ -16,6 +16,9 @@ neighbor to `lost` later, usually by `lose`, and only from then on does the meth
 
 Nothing here waits. Ranks call it from several threads under one lock (`surviving_neighbors.py`), and the simulator
 calls it from its events (`simulator/cluster.py`).
+
+Neighbors accept nothing more under an old incarnation, so late messages do no harm. A *heartbeat* is the periodic
+notice by which a node shows that it is alive.
 """
 
 from collections import Counter

@@ -7,6 +7,9 @@ a posted receive would otherwise queue behind outgoing data. A direction is post
 so an unused direction takes no memory.
 
 The module also creates gloo's devices and groups for other users, and checks whether a device can use TLS.
+
+Runs with `survive` do not use these links: a group cannot outlive a member, and if a connection breaks in the middle of
+a message, gloo keeps waiting for the rest.
 """
 
 import os

@@ -1,9 +1,15 @@
 """Links between GPUs. All links of a run share one communicator of NCCL, in which only neighbors send to each other.
 
-A link only queues its send and its receive. `Communicator.launch` begins all that are queued as one group, whose
-transfers NCCL performs at once. A node's groups run one after the other, and all nodes launch their exchanges in the
-same order. So no node waits for ever: both ends of each transfer in the first unfinished group have finished all
-earlier groups, and so perform it.
+A link only queues its send and its receive. `Communicator.launch` begins all that are queued as one group. A
+node's groups run one after the other, and all nodes launch their exchanges in the same order. So no node waits for
+ever: both ends of each transfer in the first unfinished group have finished all earlier groups, and so perform it.
+
+The transfers of a group do not all run at once. Each channel of NCCL runs them in batches, one after the other, and
+since NCCL 2.28.7 a batch holds only peers from one block of 8 in NCCL's list of all ranks. So an exchange with many
+neighbors takes several turns, which costs time if the links, and not the uplink, are the limit.
+
+A communicator for each link would take GPU memory, a CUDA stream and a spinning thread. The shared one connects only
+the pairs that send.
 
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
 Headers are copied to the host after the transfer and checked when they have arrived, a round or two later, so a

@@ -6,6 +6,8 @@ reader at the other end. A link that must be polled has no reader: MPI moves mes
 
 A node that leaves sends a close frame on each link, which ends the reading at the other end. The close frame holds the
 round that the node would begin next, or 0 after an error. If a link breaks without one, the neighbor has failed.
+
+A *channel* is all of a node's links, when they carry such frames and not exchanges in rounds.
 """
 
 from collections.abc import Callable, Mapping

@@ -2,6 +2,9 @@
 
 In an exchange, the node sends payloads to some neighbors and receives from some, and all ends know this beforehand.
 `post` starts it on each link, and `collect` waits for it. Everything here runs in the node's own thread.
+
+A *frame* is a message's header followed by its *payload*, the bytes of its tensors. Starting an exchange on a link
+returns a *finisher*: the function that waits for that neighbor's frame.
 """
 
 from collections import deque

@@ -5,7 +5,8 @@ except those of writers with which the peer has a session of its own. That happe
 
 Each endpoint also writes a card with its addresses and peers. The cards show who can be reached, as in link-state
 routing. The oldest endpoint that can be reached is the arbiter: it decides keys that are written only once. If it goes,
-the next oldest takes over. In a partition, each part has its own arbiter.
+the next oldest takes over. In a partition, each part has its own arbiter. A majority vote would stop a job on two hosts
+as soon as one of them failed.
 """
 
 import asyncio

@@ -6,6 +6,9 @@ travelled over TLS. After 64 GiB, HKDF derives the next key.
 
 Over a long distance, one connection's rate is limited by its buffer. So records go to the connections in turn, and the
 reader takes them in the same order. All calls block, and release Python's lock while they copy, encrypt or wait.
+
+That is why tensors do not travel over TLS: Python's `ssl` takes the lock for every 16 kB, and a training loop holds it
+for milliseconds at a time.
 """
 
 import fcntl
