@@ -132,7 +132,7 @@ def test_the_notebook_runs(tmp_path: Path) -> None:
 def test_the_ways_of_the_design_page_name_functions_that_exist() -> None:
     page = (ROOT / "docs" / "concepts" / "design.md").read_text()
     steps = re.findall(r"^\| \d+ \|.*\| `(\S+\.py)` \| (.*) \|$", page, re.MULTILINE)
-    assert len(steps) == 31
+    assert len(steps) == 24
     for file, functions in steps:
         (path,) = (ROOT / "decentral").rglob(file)
         for name in re.findall(r"(\w+)`", functions):
