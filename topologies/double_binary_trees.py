@@ -10,7 +10,7 @@ import networkx as nx
 
 
 def build(nodes: int, *, apart: bool = False) -> nx.Graph | list[nx.Graph]:
-    """`apart` returns the two trees as alternating turns, instead of their union."""
+    """`apart` makes the trees alternating turns, as `relay-sgd` needs, instead of one graph."""
     last = nodes - 1
     tree = nx.empty_graph(nodes)
     tree.add_edges_from(((i - 1) // 2, i) for i in range(1, nodes))

@@ -3,10 +3,12 @@
 With `balanced` (EL-Oracle), each turn is a random regular graph: a node receives from the nodes to which it sends, with
 weights 1 / (s + 1). Otherwise (EL-Local), each node samples its own s recipients, and receives from s others on
 average, sometimes from none. That matrix is column-stochastic, with weights 1 / (s + 1). Use it with push-sum, or with
-the algorithm `epidemic`, which takes the unweighted mean of what it received. Any two nodes may be paired, so each node
-needs a link to all others.
+the algorithm `epidemic`, which takes the unweighted mean of what it received.
 
-Reference: arXiv:2310.01972, which advises s = log2 n.
+Note: Any two nodes may be paired, so each node needs a link to all others. With `balanced=False`, use push-sum or the
+algorithm `epidemic`.
+
+The paper (arXiv:2310.01972) advises s = log2 n.
 """
 
 import networkx as nx
@@ -18,7 +20,7 @@ WEIGHTS = "column-stochastic"
 
 
 def build(nodes: int, *, recipients: int | None = None, balanced: bool = True, seed: int = 0) -> nx.Graph:
-    """`recipients` is s, 2 by default; `seed` seeds the choice of recipients."""
+    """Each node sends to `recipients` others, 2 by default. With `balanced`, it also receives from them."""
     s = _recipients(nodes, recipients)
     if balanced and s * nodes % 2:
         raise ValueError(f"recipients={s} and nodes={nodes} are both odd, which no graph allows; change one of them")

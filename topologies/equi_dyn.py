@@ -3,8 +3,9 @@
 If directed (OD-EquiDyn), node i receives from i + u, and W = (1 - eta) I + eta A(u), where A(u) gives weight (n - 1) /
 n to i + u and 1 / n to i. If undirected (OU-EquiDyn), nodes i and i + u pair up if both are free, beginning at a random
 node, with weight eta (n - 1) / n. In the directed graph with eta = 1/2, a turn about halves the mean square distance to
-the mean, for every n: the factor is 0.469 with 16 nodes and 0.498 with 256 (EquiTopo, arXiv:2210.07881). Any two nodes
-may be paired, so each node needs a link to all others.
+the mean, for every n: the factor is 0.469 with 16 nodes and 0.498 with 256 (EquiTopo, arXiv:2210.07881).
+
+Note: Any two nodes may be paired, so each node needs a link to all others.
 """
 
 import networkx as nx

@@ -16,7 +16,7 @@ WEIGHTS = "given"
 
 
 def build(nodes: int, *, offsets: int | None = None, directed: bool = False, seed: int = 0) -> nx.Graph:
-    """`offsets` is M, by default ceil(log2 n); an offset that is sampled twice counts twice."""
+    """`offsets` is the number of offsets, by default ceil(log2 n). One that is sampled twice counts twice."""
     drawn = _connecting(nodes, ceil(log2(nodes)) if offsets is None else offsets, Random(seed))
     check_size(nodes, len(drawn) * nodes)
     graph = nx.empty_graph(nodes, create_using=nx.DiGraph if directed else nx.Graph)

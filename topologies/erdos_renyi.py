@@ -1,7 +1,6 @@
 """Erdos-Renyi graph: each pair of nodes is an edge with probability p, independently.
 
-It is connected with high probability when p exceeds ln n / n (Erdos and Renyi 1960); the default is twice that. The
-graph is resampled until it is connected.
+It is connected with high probability when p exceeds ln n / n (Erdos and Renyi 1960); the default is twice that.
 """
 
 from math import log
@@ -15,7 +14,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
-    """`p` is by default 2 ln n / n, at most 1. A `seed` gives the same graph on every machine."""
+    """`p` is by default 2 ln n / n, at most 1. The graph is resampled until it is connected."""
     if p is None:
         p = min(1.0, 2 * log(nodes) / nodes)
     if not 0 <= p <= 1:

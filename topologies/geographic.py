@@ -21,16 +21,11 @@ HEADERS = (["x", "y"], ["latitude", "longitude"])
 
 
 def build(nodes: int, *, radius: float | None = None, seed: int = 0, places: Path | None = None) -> nx.Graph:
-    """Link all nodes within `radius` of each other.
+    """`radius` is the longest link, in the unit of the coordinates, or in km for latitudes and longitudes.
 
-    Args:
-        nodes: the number of nodes.
-        radius: the longest link, in the unit of the coordinates, or in km for latitudes and longitudes. By default it
-            starts at sqrt(ln n / (pi n)) times the longer side of the bounding box, and grows in steps of 5 % until
-            the graph is connected.
-        seed: the seed of the random locations in the unit square, which are the same on every machine.
-        places: a .csv file of locations to use instead: one row per node, in order, with the header x,y or
-            latitude,longitude.
+    By default it starts at sqrt(ln n / (pi n)) times the longer side of the bounding box, and grows by 5 % until the
+    graph is connected. `places` is a .csv file with one row per node, and the header `x,y` or `latitude,longitude`.
+    Without it, locations are random in the unit square.
     """
     if radius is not None and not 0 < radius < inf:
         raise ValueError(f"radius={radius}; a distance above 0 is required")

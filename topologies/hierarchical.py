@@ -23,11 +23,10 @@ def build(
     links: int | None = None,
     inner: int = 1,
 ) -> list[nx.Graph]:
-    """A period has `inner` turns within the groups, and one turn between them.
+    """A period has `inner` turns within the groups, and one on the graph `outer`: `ring`, `complete`, `path` or `star`.
 
-    `groups` is the number of groups of nearly equal size, by default about sqrt(n), or a list of their sizes. The first
-    `links` members of a group are linked to those of each neighboring group. By default `links` is the size of the
-    smaller group.
+    `groups` is the number of groups, by default about sqrt(n), or a list of their sizes. The first `links` members of a
+    group, by default as many as the smaller group has, link to those of each neighboring group.
     """
     sizes = _sizes(nodes, isqrt(nodes) if groups is None else groups)
     if links is not None and links < 1:

@@ -22,14 +22,10 @@ def build(
     between: Literal["ring", "path", "star", "complete"] = "ring",
     uplinks: int = 1,
 ) -> nx.Graph:
-    """Each rack is a clique.
+    """`racks` is the number of racks, by default floor(sqrt(n)), or a list of their sizes.
 
-    Args:
-        nodes: the total number of nodes.
-        racks: the number of racks of nearly equal size, by default floor(sqrt(nodes)), or a list of their sizes.
-        between: the graph between the racks; in a star, the first rack is the hub.
-        uplinks: how many nodes of each rack link to neighboring racks. The first nodes of a rack are linked to the
-            nodes at the same positions.
+    `between` is the graph between them: `ring`, `path`, `complete`, or `star` around the first. The first `uplinks`
+    nodes of a rack link to those of neighboring racks. Racks consist of consecutive nodes.
     """
     sizes = _sizes(nodes, racks)
     if not 1 <= uplinks <= min(sizes):

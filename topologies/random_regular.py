@@ -1,7 +1,7 @@
 """Random regular graph: every node has the same degree, the edges are drawn at random.
 
 It is an expander with high probability: the second eigenvalue of the adjacency matrix is close to 2 sqrt(degree - 1)
-(Friedman 2008), so the spectral gap does not shrink with n. The graph is resampled until it is connected.
+(Friedman 2008), so the spectral gap does not shrink with n.
 """
 
 from random import Random
@@ -14,7 +14,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
-    """A `seed` gives the same graph on every machine."""
+    """`degree` is the number of neighbors. The graph is resampled until it is connected."""
     if not 0 <= degree < nodes:
         raise ValueError(f"degree={degree} for nodes={nodes}; every node has 0 to nodes-1 neighbors: lower degree")
     if degree * nodes % 2:

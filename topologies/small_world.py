@@ -12,7 +12,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, neighbors: int = 4, rewire: float = 0.1, seed: int = 0) -> nx.Graph:
-    """Link each node to its `neighbors` nearest nodes, and rewire each edge with probability `rewire`, using `seed`."""
+    """Each node links to its `neighbors` nearest nodes, and each edge is rewired with probability `rewire`."""
     if neighbors % 2 or not 2 <= neighbors < nodes:
         raise ValueError(f"neighbors={neighbors} for nodes={nodes}; required: even, from 2 to nodes-1")
     if not 0 <= rewire <= 1:

@@ -11,7 +11,7 @@ import networkx as nx
 
 
 def build(nodes: int, *, rows: int | None = None) -> nx.Graph:
-    """The graph has `rows` rows and `nodes / rows` columns; by default it is as square as possible."""
+    """By default the torus is as square as possible."""
     if rows is None:
         rows = next(r for r in range(isqrt(nodes), 0, -1) if nodes % r == 0)
         if rows == 1 and nodes > 3:

@@ -34,8 +34,7 @@ class DDP(PlainStep):
     rank: Annotated[int, Field(ge=1)] = 1
     """Rank of PowerSGD, for `compression: low-rank`."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
-    `no_sync`."""
+    """Number of minibatches whose gradients a node accumulates before it communicates."""
     bucket_mb: Annotated[float, Field(gt=0)] = 25.0
     """Size of DDP's gradient buckets, in MB. Each bucket is sent while the backward pass continues."""
 

@@ -59,19 +59,21 @@ def build_graphs() -> str:
     parts = [
         "# Graph gallery",
         NOTE,
-        "These are the built-in values of `topology`, with their options. n is the number of nodes. A *turn* is one "
-        "graph in the sequence of a time-varying topology.",
+        "These are the built-in values of `topology`. n is the number of nodes, and a *turn* is one graph of a "
+        "sequence that changes from round to round. A `seed` gives the same random graph on every machine. Each source "
+        "file says more about its graph, such as how fast it mixes.",
+        "![Twelve graphs of the gallery](../pictures/graphs.png)",
     ]
-    parts += ["![Twelve graphs of the gallery](../pictures/graphs.png)"]
     for path in sorted((ROOT / "topologies").glob("[a-z]*.py")):
         tree = ast.parse(path.read_text())
         (build,) = (each for each in tree.body if getattr(each, "name", None) == "build")
+        summary, _, notes = methods_page.abridge(ast.get_docstring(tree)).partition("\n\n")
+        size = "".join(f" It has {ast.unparse(nodes)} nodes." for nodes in build.args.defaults)
+        parts += [f"## `{path.stem}`", f"{summary}{size} [Source](../../topologies/{path.name})."]
         options = zip(build.args.kwonlyargs, build.args.kw_defaults, strict=True)
-        listed = ", ".join(f"`{option.arg}={ast.unparse(default)}`" for option, default in options)
-        parts += [f"## `{path.stem}`", ast.get_docstring(tree)]
-        parts += [f"Options: {listed}. {api_page.format_docstring(ast.get_docstring(build) or '')}".strip()] * bool(
-            listed
-        )
+        if listed := ", ".join(f"`{option.arg}={ast.unparse(default)}`" for option, default in options):
+            parts.append(f"Options: {listed}. {' '.join(ast.get_docstring(build).split())}")
+        parts += [notes] if notes else []
     return "\n\n".join(parts) + "\n"
 
 
@@ -79,8 +81,7 @@ def build_experiments() -> str:
     introduction = "Commands accept these names instead of a file, as in `decentral speedup quickstart`."
     parts = ["# Shipped experiments", NOTE, f"{introduction} The files are in `launch/experiments/`."]
     for purpose, summaries in summarize_shipped_experiments().items():
-        rows = [f"| `{name}` | {summary} |" for name, summary in summaries.items()]
-        parts += [f"## {purpose}", "\n".join(["| name | what it runs |", "|---|---|", *rows])]
+        parts += [f"## {purpose}", "\n".join(f"- `{name}`: {summary}" for name, summary in summaries.items())]
     return "\n\n".join(parts) + "\n"
 
 

@@ -84,8 +84,7 @@ class AsyncGradientPush(AsynchronousMethod):
     beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
 
     weigh: bool = True
-    """Whether each step is scaled by the node's push-sum weight. Fast nodes hold less weight, so they do not dominate.
-    If false, every step has weight 1."""
+    """Whether each step is scaled by the node's push-sum weight, so that fast nodes do not dominate."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: push and poll once every tau steps of the node."""
     compression: SixteenBits = "none"

@@ -60,8 +60,7 @@ class DelayedDSGD(Algorithm):
     of: Literal["models", "gradients"] = "models"
     """What is delayed: the neighbors' models, or the models at which a node computes its gradients."""
     histogram: Annotated[list[Annotated[int, Field(ge=0)]], Field(max_length=1025)] = field(default_factory=list)
-    """Counts of the delays 0, 1, ... in rounds, such as a run's `staleness`. In every round, each link or node draws
-    its delay from this histogram."""
+    """Counts of the delays 0, 1, ..., such as a run's `staleness`, from which each round's delays are drawn."""
 
     def __post_init__(self) -> None:
         if self.histogram and self.delay is not None:

@@ -3,7 +3,9 @@
     x+ = x - eta (1/n) sum_i g_i(x)
 
 Every node holds the same x and applies the mean gradient with the local optimizer. g_i is the mean over the node's last
-`every` minibatches. In virtual time this method replaces `ddp`, so its all-reduce overlaps with the backward pass.
+`every` minibatches.
+
+Note: In virtual time this method replaces `ddp`, so its all-reduce overlaps with the backward pass.
 """
 
 from dataclasses import dataclass
@@ -29,7 +31,7 @@ class AllReduceSGD(AveragingMethod):
     averages_gradients: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 1
-    """Number of minibatches per step. A node accumulates their gradients before it communicates."""
+    """Number of minibatches whose gradients a node accumulates before it communicates."""
 
     def init(self, x: Tensor, peer: Peer) -> State:
         local = self.local.bind(x, peer.layout)

@@ -42,10 +42,8 @@ class CompressedAllReduce(Algorithm):
     compression: CompressorSpec = "top-k"
     """Compressor of the vectors that nodes send."""
     through: Collective = "auto"
-    """Collective that carries the messages. `gather`: every node sends its message to all others. `all-reduce`: the
-    backend sums the messages, and each node sends 2 (n-1)/n times the size of one message. This requires a linear
-    compressor: `none`, or `random-k` or `sketch` with a shared seed. `auto`: all-reduce if all messages are linear,
-    otherwise gather."""
+    """Collective that carries the messages. `gather` sends each message to all nodes. `all-reduce` requires a linear
+    compressor: `none`, or `random-k` or `sketch` with a shared seed. `auto` uses it if possible."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ class DiLoCo(AveragingMethod):
     takes_common_steps: ClassVar[bool] = False
 
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps; each outer step is an all-reduce of the models."""
+    """H: rounds between outer steps."""
     outer_lr: Annotated[float, Field(gt=0)] = 0.7
     """gamma: learning rate of the outer step. 1 with `outer_momentum: 0` is plain averaging."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9

@@ -5,9 +5,10 @@ With Q an unbiased compressor, eta the learning rate and g_i node i's minibatch 
     x+ = x - eta (1/n) sum_i Q(g_i)
 
 Without error feedback, the error of Q is noise, of variance up to (omega / n) times the mean of |g_i|^2, where
-E |Q(g) - g|^2 <= omega |g|^2. With non-IID data this noise does not vanish at the optimum. Learned shifts remove this
-noise (`diana`), and so does a linear Q: random-k or sketch with a shared seed and `unbiased: true`. `- eta` is the
-optimizer's step, which is the same at all nodes.
+E |Q(g) - g|^2 <= omega |g|^2. Learned shifts remove this noise (`diana`), and so does a linear Q: random-k or sketch
+with a shared seed and `unbiased: true`. `- eta` is the optimizer's step, which is the same at all nodes.
+
+Note: With non-IID data, the noise of compression does not vanish at the optimum.
 
 Reference: Alistarh, Grubic, Li, Tomioka and Vojnovic 2017 (arXiv:1610.02132), Algorithm 1.
 """

@@ -47,8 +47,8 @@ class EControl(CompressedAllReduce):
     """kappa: weight of the error in a message. The default is the compressor's contraction factor delta. 0 gives
     EF21."""
     by_peak_rate: bool = True
-    """Whether the error is divided by the largest learning rate so far. If false, it is divided by the current learning
-    rate, which can diverge if the learning rate rises again from near 0."""
+    """Whether the error is divided by the largest learning rate so far, instead of the current one. false can diverge
+    if the learning rate rises from near 0."""
 
     def init(self, x: Tensor, peer: Peer) -> EControlState:
         return EControlState(

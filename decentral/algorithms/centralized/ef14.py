@@ -15,6 +15,8 @@ With non-IID data and a C that is not linear, EF14 does not reach the optimum: t
 node's C drops different elements. EF21 instead compresses a difference that is zero at the optimum. A linear C
 (random-k or sketch with a shared seed) drops the same elements at all nodes, and their sum is zero.
 
+Note: With non-IID data, it reaches the optimum only with a linear compressor, such as `random-k` with a shared seed.
+
 References: Seide, Fu, Droppo, Li and Yu 2014 (Interspeech); Karimireddy, Rebjock, Stich and Jaggi 2019
 (arXiv:1901.09847), Algorithm 2; Stich 2020 (arXiv:2009.02388) for non-IID data; Zheng, Huang and Kwok 2019
 (arXiv:1905.10936) for momentum.

@@ -9,9 +9,10 @@ With C a contractive compressor, eta the learning rate and grad_i node i's gradi
 
 This is the paper's loop, except that the paper begins with the last equation. The differences vanish as x converges,
 and with them the compression error: EF21 reaches the optimum at a fixed learning rate with non-IID data, where EF14
-does not. With stochastic gradients the differences do not vanish: use ef21-sgdm, or large batches. `- eta g+`
-represents the step of the local optimizer, which is the same at all nodes. Both estimates are in units of gradients, so
-eta may change.
+does not. `- eta g+` represents the step of the local optimizer, which is the same at all nodes. Both estimates are in
+units of gradients, so eta may change.
+
+Note: With stochastic gradients the differences do not vanish. Use `ef21-sgdm`, or large batches.
 
 Reference: Richtarik, Sokolov and Fatkhullin 2021 (arXiv:2106.05203), Algorithm 2.
 """

@@ -51,7 +51,7 @@ class PowerSGD(AveragingMethod):
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
     """r: rank of the factors of each matrix."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Number of minibatches per step. A node accumulates their gradients before it communicates."""
+    """Number of minibatches whose gradients a node accumulates before it communicates."""
 
     @property
     def needs_whole_model(self) -> bool:

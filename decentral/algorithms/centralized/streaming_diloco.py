@@ -9,8 +9,10 @@ outer momentum:
 The implementation is `streaming` with one group of all nodes and an unchanged optimizer. The outer step is linear, so
 each node applies it to its own progress before the nodes average.
 
-Unlike in the paper, nodes step asynchronously by default, keep all steps that they take while a fragment is in flight,
-and need no coordinator. As in the paper, all nodes have the same weight, here up to `max_slowdown`.
+As in the paper, all nodes have the same weight, here up to `max_slowdown`.
+
+Note: Unlike in the paper, nodes step asynchronously by default, keep all steps that they take while a fragment is in
+flight, and need no coordinator.
 
 Reference: Douillard et al. 2025 (arXiv:2501.18512), Algorithm 2, whose gamma and beta are the defaults.
 """

@@ -62,11 +62,10 @@ class TreeAllReduce(PlainStep):
 
     bits: Literal[WholeBits, "auto"] | Annotated[float, Field(ge=FEWEST_BITS, lt=1)] = 4
     """Bits per gradient element. Below 4 bits, error feedback is used, and below 1 bit, low-rank factors are sent. 16
-    sends bfloat16, and 32 sends float32. `auto` takes the bits that should reach a loss soonest: real ranks measure
-    compute and network in their first steps, and the simulator reads them from its clock."""
+    sends bfloat16, and 32 float32. `auto` takes the bits that should reach a loss soonest, from the times of compute
+    and network."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
-    `no_sync`."""
+    """Number of minibatches whose gradients a node accumulates before it communicates."""
     bucket_mb: Annotated[float, Field(gt=0)] = 25.0
     """Size of DDP's gradient buckets, in MB. Real processes send each bucket while the backward pass continues. The
     size does not affect the result."""

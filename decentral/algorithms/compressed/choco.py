@@ -43,8 +43,8 @@ class Choco(Gossip):
     compression: CompressorSpec
     """Compressor of the difference between a model and its public copy. It must be contractive."""
     consensus_step: ConsensusStep = "auto"
-    """gamma: step size toward the neighbors' public copies. Stronger compression needs a smaller value. `auto` runs an
-    offline search of a second or two on the run's graph and compressor."""
+    """gamma: step size toward the neighbors' public copies. Stronger compression needs a smaller value. `auto` searches
+    for it before the run, in a second or two."""
     order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
     computation."""

@@ -6,14 +6,16 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradi
     x_i+ = x_i + C(h_i - x_i)
 
 So each neighbor's copy of x_i is x_i itself, and no error is kept to be sent later. There is no consensus step size to
-reduce: if the error of an unbiased C exceeds what W corrects, models diverge, as they do with 2 bits or with a random
-quarter of the elements. With a biased C, the mean of all models does not follow the mean gradient. The method is
-included as a baseline. `- eta g` represents the step of the local optimizer. All nodes must start from the same model.
+reduce: if the error of an unbiased C exceeds what W corrects, models diverge. With a biased C, the mean of all models
+does not follow the mean gradient. `- eta g` represents the step of the local optimizer. All nodes must start from the
+same model.
 
 With fault tolerance (`survive`), each edge has its own copies c_ij of x_i and c_ji of x_j. Node i sends C(h_i - c_ij),
 and mixing adds sum_j w_ij (c_ji - c_ij), which is the same while c_ij = x_i. The copies of a lost edge are dropped. If
 the edge is restored, they start from x^0 and approach the models as in `choco`, provided that C's error is smaller than
 the vector. This takes the memory of two vectors per neighbor.
+
+Note: This is a baseline. It diverges with 2 bits, or with a random quarter of the elements.
 
 Reference: Tang, Gan, Zhang, Zhang and Liu 2018 (arXiv:1803.06443), Algorithm 1.
 """

@@ -7,7 +7,9 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's gradient, C a c
     x_i+ = h_i + gamma sum_j (w_ij - [i = j]) c_j
 
 `- eta g` represents the step of the local optimizer. e is in units of parameters. Nodes keep no state about neighbors,
-so W may change. But whole models are compressed, not changes: the error does not vanish, and gamma must be small.
+so W may change.
+
+Note: Whole models are compressed, not changes. So the error does not vanish, and `consensus_step` must be small.
 
 Reference: Tang et al. 2019 (arXiv:1907.07346), Algorithm 1.
 """

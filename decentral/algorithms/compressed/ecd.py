@@ -7,13 +7,15 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradi
     xt_i+ = (1 - 2/t) xt_i + 2/t C(z_i)
 
 Without compression, xt = x. The weights 2/t average the errors of an unbiased C. But each error is proportional to z,
-which is as large as the model, however little the model changes. So errors do not tend to 0: they are small with 8 bits
-and as large as the model with 2 bits, and those of a biased C are not averaged at all. ECD-PSGD is included as a
-baseline. `- eta g` represents the step of the local optimizer. All nodes must start from the same model, xt = x.
+which is as large as the model, however little the model changes. So errors do not tend to 0, and those of a biased C
+are not averaged at all. `- eta g` represents the step of the local optimizer. All nodes must start from the same model,
+xt = x.
 
 With fault tolerance (`survive`), a node stores each xt_j separately, one vector per neighbor, and each edge counts its
 own t. The estimate of a lost edge is dropped. A restored edge starts at t = 2, where xt+ = C(x+) whatever xt was. A
 rejoining node's estimate of itself restarts in the same way. In that round, the node's own model replaces xt.
+
+Note: This is a baseline. Its errors are small with 8 bits, and as large as the model with 2 bits.
 
 Reference: Tang, Gan, Zhang, Zhang and Liu 2018 (arXiv:1803.06443), Algorithm 2.
 """

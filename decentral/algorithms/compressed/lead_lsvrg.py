@@ -1,9 +1,5 @@
 """LEAD with loopless SVRG: linear convergence on strongly convex problems, with minibatches and compressed messages.
 
-Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697) claim linear convergence with compressed
-messages. Their equations were not available to us. This iteration is derived from the claim, so it may differ from
-theirs, and their constants do not apply.
-
 For linear convergence at a constant learning rate eta, the optimum must be a fixed point at which no noise is left.
 With W the mixing matrix and C an unbiased compressor, stacked by nodes:
 
@@ -22,6 +18,12 @@ With W the mixing matrix and C an unbiased compressor, stacked by nodes:
 Parts 1 and 2 are LEAD; part 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020). Here the anchor moves before
 the round's estimate and not after it, so that a round needs either g(A) or F'(A). With p = 1, or with full batches,
 this is LEAD with exact gradients. Dropout, random transforms and batch normalization leave noise in G.
+
+Note: The paper's equations were not available. This iteration is derived from the paper's claim, so it may differ from
+theirs, and their constants do not apply.
+
+Reference: Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697), who claim linear convergence with
+compressed messages.
 """
 
 from dataclasses import dataclass

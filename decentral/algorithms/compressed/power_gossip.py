@@ -168,9 +168,8 @@ class PowerGossip(Gossip):
     mixer_class: ClassVar[type[Mixer]] = PowerIteration
 
     order: OrderAfterGradient = "adapt-then-combine"
-    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
-    computation, as the authors' code does. Like that code, it mixes tensors that are not matrices without the factor
-    s."""
+    """Order of the local step and the mixing, as in `dsgd`. Like the authors' code, `adapt-while-communicate` ignores
+    `diffusion` for tensors that are not matrices."""
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
     """r: rank of the factors of each matrix."""
     iterations: Annotated[int, Field(ge=1, le=64)] = 1

@@ -30,8 +30,10 @@ nodes that receive little, and it adds only 8 bytes to a message.
 With fault tolerance (`survive`), a node keeps the mass that it would have sent to an evicted receiver. With a delay, it
 takes that mass back when the message is due. After skipped rounds it takes back all messages that it has kept, and
 sends zeros in their place. So the sums of u and w lose only what a failed node holds, and a node that rejoins adds its
-model with w = 1. The remaining graph must be strongly connected: at nodes that send but receive nothing, w tends to 0
-and z diverges.
+model with w = 1.
+
+Note: With `survive`, the remaining graph must be strongly connected. At a node that sends but receives nothing, the
+push-sum weight tends to 0 and the model diverges.
 
 Reference: Assran, Loizou, Ballas and Rabbat 2019 (arXiv:1811.10792), Algorithms 1 (SGP) and 2 (overlap SGP).
 """
@@ -82,11 +84,11 @@ class StochasticGradientPush(Algorithm):
     survives: ClassVar[bool] = True
 
     order: Literal["adapt-then-combine", "adapt-while-communicate"] = "adapt-then-combine"
-    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
-    computation, as the authors' code does with overlap."""
+    """Order of the local step and the mixing, as in `dsgd`. The authors' code with overlap is
+    `adapt-while-communicate`."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
-    """tau: delay of the neighbors' messages, in rounds (the paper's overlap SGP). 1 overlaps the messages with the
-    gradient computation. A larger delay adds no overlap, and costs the memory of one model per round of delay."""
+    """tau: delay of the neighbors' messages, in rounds (overlap SGP). 1 overlaps them with the gradient computation;
+    more only takes memory."""
 
     def __post_init__(self) -> None:
         if self.delay and self.order == "adapt-while-communicate":

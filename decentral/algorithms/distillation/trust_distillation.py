@@ -43,8 +43,7 @@ class TrustDistillation(DistillationMethod):
     mixing: ClassVar[MatrixKind] = "column-stochastic"
 
     trust: Literal["dynamic", "static", "uniform"] = "dynamic"
-    """How the trust weights are set. `dynamic`: recomputed at every exchange. `static`: computed at the first exchange
-    with each neighbor. `uniform`: equal for all nodes."""
+    """Whether the trust weights are computed at every exchange, computed once for each neighbor, or equal."""
     strength: Annotated[float, Field(ge=0)] = 0.5
     """lambda: weight of the loss on unlabeled samples, relative to the loss on the node's own samples."""
     warmup: Annotated[int, Field(ge=0)] = 0

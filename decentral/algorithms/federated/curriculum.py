@@ -45,10 +45,9 @@ class Curriculum(ServerMethod):
     weighs_samples: ClassVar[bool] = True
 
     sample_order: Order = "easy-first"
-    """Order in which a client admits its samples during each work item. `all` disables the curriculum of samples."""
+    """Order in which a client admits its samples during a work item. `all` admits all at once."""
     client_order: Order = "all"
-    """Order in which the server admits the participating clients during the run. `all` disables the curriculum of
-    clients."""
+    """Order in which the server admits participating clients during the run. `all` admits all at once."""
     pacing: Pacing = "linear"
     """p: pacing function, by which the admitted fraction grows."""
     start: Annotated[float, Field(gt=0, le=1)] = 0.2
@@ -56,11 +55,9 @@ class Curriculum(ServerMethod):
     horizon: Annotated[float, Field(gt=0, le=1)] = 0.8
     """a: fraction of a work item's local steps after which all samples are admitted."""
     score: Literal["global", "local", "both"] = "global"
-    """Model whose loss orders the samples: the server's model, the client's model after its last work item, or both,
-    with their losses summed."""
+    """Model whose loss orders the samples: the server's, the client's last one, or both."""
     client_rounds: Annotated[int | None, Field(ge=1)] = None
-    """T: number of rounds after which all clients are admitted, such as 0.8 times the rounds of the run. Required with
-    `client_order`."""
+    """T: number of rounds after which all clients are admitted. It is required with `client_order`."""
     max_clients: Annotated[int | None, Field(ge=1)] = None
     """Number of clients that are drawn from the admitted ones for each work item; all of them by default."""
 

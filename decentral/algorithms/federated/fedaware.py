@@ -45,10 +45,9 @@ class FedAware(ServerMethod):
     alpha: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Weight of a client's newest change in its direction."""
     project: bool = False
-    """Whether the server steps along the projection of the clients' mean change onto d, instead of along d itself."""
+    """Whether the server steps along the projection of the clients' mean change onto its direction."""
     scheduled: bool = True
-    """Whether the server's step follows the learning-rate schedule, as it does with `project`. false gives the paper's
-    step."""
+    """Whether the server's step follows the learning-rate schedule. false gives the paper's step."""
 
     def init(self, x: Tensor, peer: Peer) -> FedAwareState:
         y = clone_vector(x, peer.layout)

@@ -40,7 +40,7 @@ class DSGD(GossipWithAnyMixer):
     overlap: OverlapSteps = 0
     """Number of local steps that overlap with an exchange, at most `every`. 1 equals `adapt-while-communicate`."""
     compression: CompressorSpec = "none"
-    """Compression of the models sent: none, or values rounded to 16 bits (bf16, fp16), which halves the bytes."""
+    """Compression of the models sent: `none`, `bf16` or `fp16`."""
 
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:

@@ -9,8 +9,9 @@ on average. The weights 1 / (1 + |R_i|) then make rows sum to 1, but columns onl
 preserved only in expectation. With a balanced draw (EL-Oracle), |R_i| = s, and the method is D-SGD in the order
 adapt-then-combine.
 
-`topology: epidemic` draws the recipients. Graph schedules that repeat their links are rejected, since the mean would
-drift toward some nodes.
+Graph schedules that repeat their links are rejected, since the mean would drift toward some nodes.
+
+Note: Use it with `topology: epidemic`, which draws the recipients.
 
 Reference: de Vos et al. 2023 (arXiv:2310.01972), Algorithm 1, with one local step per round.
 """

@@ -22,6 +22,8 @@ gamma = 0.5, by 0.99 with 0.7, by 1.03 with 0.8 and by 1.08 with 0.9.
 
 A node that rejoins after a failure starts z and y from the model that it receives.
 
+Note: `momentum_of: mixed` diverges if the mixing matrix has an eigenvalue below -1 / (1 + 2 `outer_momentum`).
+
 Reference: Cagnasso, Belilovsky and Oyallon 2026 (arXiv:2606.11081).
 """
 
@@ -87,14 +89,13 @@ class GASLoC(GossipWithAnyMixer):
     rule_class: ClassVar[type[UpdateRule]] = GASLoCRule
 
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps; each outer step exchanges the models."""
+    """H: rounds between outer steps."""
     outer_lr: Annotated[float, Field(gt=0)] = 0.7
     """lr: learning rate of the outer step, which scales the change made by the local steps."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """gamma: momentum of the outer steps; at most 0.6 if links change from round to round, as in random pairs."""
     momentum_of: Literal["own", "mixed"] = "own"
-    """What the momentum applies to. `own`: each node's own model, as in the paper; on the complete graph, the averaged
-    model equals DiLoCo's. `mixed`: the mixed models; on the complete graph, every node's model equals DiLoCo's."""
+    """What the momentum applies to: each node's own model, as in the paper, or the mixed models."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         graph, warning = super().adapt_topology(graph)

@@ -21,14 +21,15 @@ rounded once. With adapt-while-communicate, the change due to mixing is broadcas
 
 Any gossip operator (`mixer`) can replace W. With an asynchronous one, members still wait for each other, but groups do
 not. Only the leaders mix, and the all-reduce of a step's gradients also broadcasts the leader's model. So the other
-members compute their gradients before the latest mixing, and any steps that they take after the leader's last step are
-lost.
+members compute their gradients before the latest mixing.
 
 An all-reduce fails if a member dies. So with fault tolerance (`survive`), members are linked to each other, and average
 the gradients of the live members over these links. Groups exchange as with `ranks`, and their members then average
 their models, which may differ after a failure. Asynchronous groups also exchange as with `ranks`, so that no group
 depends on a leader. In each step, a member averages gradients and models with the members to which it has a link. A
 member that rejoins may take a few steps before all its links are restored.
+
+Note: With an asynchronous `mixer`, the steps that members take after their leader's last step are lost.
 
 Reference: Lin, Stich, Patel and Jaggi 2020 (arXiv:1808.07217), whose hierarchical local SGD averages inside a host more
 often than between hosts; in that paper all hosts average exactly, whereas here they gossip.
@@ -61,11 +62,10 @@ class Hierarchical(GossipWithAnyMixer):
     takes_common_steps: ClassVar[bool] = True
 
     group: Annotated[int, Field(ge=1), REQUIRED] = 1
-    """Number of nodes per group, for example the GPUs of a host; it must divide `nodes`."""
+    """Number of consecutive nodes per group, such as the GPUs of a host. It must divide `nodes`."""
     between: GroupExchange = "leaders"
-    """How groups exchange models. `leaders`: one rank per group. `ranks`: every rank, with the ranks of the same index.
-    `slices`: like `ranks`, but each rank sends one shard. `leaders` and `slices` send one model per group and neighbor;
-    `ranks` sends one per rank and neighbor."""
+    """Which ranks exchange models between groups. `leaders`: one rank per group. `ranks`: every rank, which multiplies
+    the traffic by `group`. `slices`: every rank, but each sends only one shard of the model."""
     order: Order = "adapt-then-combine"
     """Order of the local step and the mixing between groups, as in dsgd."""
     every: Annotated[int, Field(ge=1)] = 1

@@ -6,14 +6,14 @@ With W the mixing matrix, z_i node i's model at its last outer step, and x_i its
     every H-th      m_i+ = alpha m_i + beta sum_j w_ij (x_j - z_j) + gamma (sum_j w_ij z_j - z_i)
                     z_i+ = z_i + m_i+;   x_i = z_i+                                           m = 0 at first
 
-`- eta g` represents the step of the local optimizer, whose state each node keeps across outer steps. The paper's W
-pairs all nodes at random in each outer step, with weights 1/2: `topology: {name: complete, schedule:
-random-matchings}`.
+`- eta g` represents the step of the local optimizer, whose state each node keeps across outer steps.
 
 The two sums combine into one, gamma sum_j w_ij v_j with v = z + (beta / gamma) (x - z), so one vector is sent; the
 authors' code sends two. With alpha = 0 and beta = gamma = 1 this is D-SGD with local steps.
 
 A node that rejoins after a failure starts z from the model that it receives, and m from 0.
+
+Note: The paper pairs all nodes at random, with weights 1/2: `topology: {name: complete, schedule: random-matchings}`.
 
 Reference: Kolehmainen et al. 2025 (arXiv:2506.10911), whose code has gamma = beta = 0.7 and alpha = 0.5.
 """
@@ -67,7 +67,7 @@ class NoLoCo(GossipWithAnyMixer):
     rule_class: ClassVar[type[UpdateRule]] = NoLoCoRule
 
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps; each outer step exchanges one vector."""
+    """H: rounds between outer steps."""
     outer_lr: Annotated[float, Field(gt=0)] = 0.7
     """beta: learning rate of the outer step, which scales the pair's mean change."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.5

@@ -53,11 +53,8 @@ class QuasiGlobalAdam(GossipWithAnyTiming):
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
     """Added to the square root of the second moment."""
     variant: Variant = "sum"
-    """Which recursion to run. `paper`: Algorithm 2, in which the gradient enters the first moment with weight
-    1 - beta1. `sum`: it enters with weight 1, as in the authors' decentralized_qg_adam.py. `normalized-columns`: like
-    `paper`, but the gradient of each output channel, or column of a matrix, is first divided by its norm, as in their
-    _v1.py. `normalized`: the same with the rows of matrices. `local`: the first moment is local to the node, as in
-    their _v2.py."""
+    """Which recursion to run. `paper` may hardly learn. `sum`, `normalized-columns` and `local` are the three versions
+    in the authors' code. `normalized` normalizes the rows of a matrix instead of its columns."""
 
     @property
     def needs_whole_model(self) -> bool:

@@ -98,12 +98,11 @@ class RelaySGD(Algorithm):
     survives: ClassVar[bool] = True
 
     form: Form = "arrived"
-    """What a node averages until all models have arrived, which takes as many rounds as the tree's diameter. `arrived`:
-    only the models that have arrived, whose count is sent with them. `own`, `start`: the node's own model, or the
-    initial model, replaces the missing ones. `updates`: steps are relayed instead of models (RelaySGD/Grad)."""
+    """What a node averages until all models have arrived. `arrived`: only those that have. `own`, `start`: its own or
+    the initial model replaces the missing ones. `updates` relays steps instead of models."""
     trees: Annotated[int, Field(ge=1)] = 1
-    """Number of trees in the topology, one per turn of its graph schedule. Each tree relays its own part of the model.
-    With 2, and the topology `double_binary_trees` with `apart: true`, no node sends more than four half models."""
+    """Number of trees, one per turn of the topology, each of which relays a part of the model. Use 2 with
+    `double_binary_trees` and `apart: true`."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_relay_sum(graph, self.trees)

@@ -99,8 +99,7 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
     gossip: bool = True
     """Whether models mix in every round; if not, nodes take only local steps between slow steps."""
     average: Literal["exact", "none"] = "exact"
-    """exact: all models are averaged before a slow step, by an all-reduce over all nodes. none: each node uses its own
-    model, so that nodes only gossip (SGP-SlowMo-noaverage)."""
+    """`exact`: an all-reduce averages all models before a slow step. `none`: nodes only gossip."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -78,8 +78,7 @@ class SparseLoCo(Algorithm):
     is close to `{name: block-top-k, block: 4096, keep: 64, values: {name: qsgd, bits: 2, norm: inf, unbiased:
     false}}`."""
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps. Each outer step exchanges two compressed vectors, or one if every node averages
-    with all others."""
+    """H: rounds between outer steps."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
     """alpha: learning rate of the outer step."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.95

@@ -73,7 +73,7 @@ class Sparta(Gossip):
     mixer_class: ClassVar[type[Mixer]] = RandomPart
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 0.005
-    """p: fraction of the model that is mixed in a round. All nodes draw the same indices, so none are sent."""
+    """p: fraction of the model that is mixed in a round."""
     order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
     computation."""

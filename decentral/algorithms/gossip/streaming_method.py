@@ -50,14 +50,13 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     ends_with_merge: ClassVar[bool] = True
 
     schedule: Annotated[Mapping[str, Any] | Schedule | None, InFile(Schedule | None)] = None
-    """Sync schedule. Omit it for asynchronous training, in which each stream runs as fast as its links allow. With a
-    sync schedule, training is synchronous and runs on every transport, including NCCL. `auto` times the first steps,
-    and then chooses the bits, the sync interval and the delay; it does not support `survive`. A fixed schedule, such as
-    `{pass_steps: 1}` or `{fragments_per_step: 2, delay: 4}`, is reproducible bit for bit."""
+    """Sync schedule. Without one, training is asynchronous. With one, it is synchronous and also runs over NCCL. `auto`
+    times the first steps, and then chooses the bits, the sync interval and the delay; it does not support `survive`. A
+    fixed schedule, such as `{pass_steps: 1}`, is reproducible bit for bit."""
     max_slowdown: Annotated[int, Field(ge=1)] = MAX_SLOWDOWN
-    """Asynchronous nodes have equal weight in the loss, whatever their speed, as long as they are at most this many
-    times slower than the fastest of their group. A slower node counts less. With 1, all steps have equal weight, which
-    is faster if all nodes draw from the same data. That is automatic with an `EpochSampler` or an IID partition."""
+    """Asynchronous nodes have equal weight in the loss, unless they are more than this many times slower than the
+    fastest of their group. With 1, all steps have equal weight, which is faster on IID data, and automatic with an
+    `EpochSampler` or an IID partition."""
 
     def build_mixer(self, **options: Any) -> Mixer:
         """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""

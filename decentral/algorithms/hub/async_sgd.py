@@ -43,8 +43,8 @@ class AsyncSGD(HubMethod):
     replaces_optimizer: ClassVar[bool] = True
 
     rule: Literal["constant", "mishchenko", "koloskova"] = "constant"
-    """Learning rate for a gradient with delay tau. `constant`: lr. `mishchenko`: lr C / max(C, tau). `koloskova`: lr if
-    tau <= C, otherwise lr / tau."""
+    """Learning rate for a gradient with delay tau, where C is `concurrency`. `constant`: lr. `mishchenko`: lr C /
+    max(C, tau). `koloskova`: lr if tau <= C, otherwise lr / tau."""
 
     def describe_speed_bias(self) -> str:
         return super().describe_speed_bias() or (f"rule: {self.rule}" if self.rule != "constant" else "")

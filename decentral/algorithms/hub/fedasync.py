@@ -46,7 +46,7 @@ class FedAsync(FederatedMethod):
     hinge_slope: Annotated[float, Field(ge=0)] = 10.0
     """c: how fast `weigh: hinge` reduces the weight beyond `hinge_after`."""
     proximal: Annotated[float, Field(ge=0)] = 0.0
-    """rho: strength of the term rho/2 |x - x'|^2 in the loss, which keeps local steps near the received model x'."""
+    """rho: strength of the proximal term, which keeps local steps near the received model."""
 
     def describe_speed_bias(self) -> str:
         return super().describe_speed_bias() or (f"weigh: {self.weigh}" if self.weigh != "constant" else "")

@@ -54,7 +54,8 @@ class FedFix(FederatedMethod):
     """D: seconds between updates of the server's model."""
     max_delay: Internal[int | None] = None
     weights: Literal["unbiased", "identical"] = "unbiased"
-    """Factor of a node's change. unbiased: the number of updates since the node received its model; identical: 1."""
+    """Factor on a node's change. `unbiased`: the number of updates since the node received its model. `identical`: 1,
+    which favors fast nodes."""
     importance: list[Annotated[float, Field(gt=0)]] = field(default_factory=list)
     """p_i of nodes 1, 2, ..., up to a common factor. By default all are equal."""
 

@@ -69,15 +69,14 @@ class HubMethod(AsynchronousMethod):
     """Whether the hub reads all messages before an update, and each result frees its node for the next job at once."""
 
     assign: Literal["ready", "random", "shuffled"] = "ready"
-    """Which node gets the next work item. `ready`: the node that just returned a result, so fast nodes do more.
-    `random`: a random node. `shuffled`: all nodes in a random order, repeatedly. A work item for a busy node is
-    queued."""
+    """Which node gets the next work item: the one that just returned a result, a random one, or each in a shuffled
+    order. A work item for a busy node is queued."""
     concurrency: Annotated[int | None, Field(ge=1)] = None
     """C: number of outstanding work items. The default is one per node, except the parameter server. `assign: ready`
     requires this default."""
     wait_for: Annotated[int, Field(ge=1)] = 1
-    """Number of results that must arrive before the same number of new work items is assigned. With `assign: random`
-    and `wait_for` equal to C, this is minibatch SGD."""
+    """Number of results that must arrive before as many work items are assigned. Equal to `concurrency`, with `assign:
+    random`, it gives minibatch SGD."""
     max_delay: Annotated[int | None, Field(ge=0)] = None
     """Maximum staleness of a gradient, in updates of the model. The parameter server waits for work items that would
     exceed it. null means no bound."""

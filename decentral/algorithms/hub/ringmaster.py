@@ -9,7 +9,9 @@ methods that know every node's speed are not faster by an order of magnitude. In
 computation stops when its delay reaches R; here it runs to completion, and its gradient is dropped.
 
 As in the paper, a node's loss counts by its share of the gradients that are applied. So with non-IID data, the model is
-biased toward fast nodes, and a node whose delay is always R or more does not count at all.
+biased toward fast nodes.
+
+Note: A node whose delay is always `drop_after` or more does not count at all.
 
 Reference: Maranjyan, Tyurin and Richtarik 2025 (arXiv:2501.16168).
 """
@@ -32,8 +34,7 @@ class Ringmaster(AsyncSGD):
     rule: Internal[Literal["constant"]] = "constant"
     max_delay: Internal[int | None] = None
     drop_after: Annotated[int, Field(ge=1)]
-    """R: gradients with this delay or more are dropped. The best R is of the order of the gradients' variance divided
-    by the target squared norm of the mean gradient."""
+    """R: gradients with this delay or more are dropped."""
 
     def describe_speed_bias(self) -> str:
         return f"drop_after: {self.drop_after}, by which stale gradients are dropped"

@@ -1,4 +1,6 @@
-"""Gossip of rounded models. With C the rounding of each element:
+"""Gossip of models that are rounded to 16 bits.
+
+With C the rounding of each element:
 
     x_i <- x_i + sum_j w_ij (C(x_j) - C(x_i))
 

@@ -1,4 +1,4 @@
-"""DIFF2-GD (Murata and Suzuki 2023, arXiv:2302.03884): private descent by differences of gradients.
+"""DIFF2-GD: private gradient descent by differences of gradients.
 
     every T rounds:  v = mean clip_C(g_k(x)) + C s1 z,                C = C1
     otherwise:       v = v + mean clip_C(g_k(x) - g_k(x-)) + C s2 z,  C = C2 ||x - x-||
@@ -12,6 +12,8 @@ The mean is over all samples k of a node, then over the n nodes; z is standard n
 
 The equations follow a copy of the authors' code. In that code a trusted server adds the noise; here each node adds a
 part of it.
+
+Reference: Murata and Suzuki 2023 (arXiv:2302.03884).
 """
 
 import math
@@ -43,16 +45,15 @@ class DIFF2(PrivateMethod):
     takes_all_samples: ClassVar[bool] = True
 
     restart_every: Annotated[int, Field(ge=1)] = 10
-    """Rounds between two noisy full gradients. The rounds in between use gradient differences. 1 gives private gradient
-    descent."""
+    """Rounds between two noisy full gradients. 1 gives private gradient descent."""
     difference_clip: Annotated[float | None, Field(gt=0)] = 0.3
     """Clipping threshold for the change of a per-sample gradient, divided by the length of the last step. null disables
     it, and requires `noise: 0`."""
     restart_share: Annotated[float, Field(gt=0, lt=1)] = 0.8
     """Fraction of the privacy budget that is spent on restarts. The differences get the rest."""
     calibration: Literal["accountant", "authors"] = "accountant"
-    """How the noise follows from `epsilon`. `accountant`: the least noise that the privacy accountant allows.
-    `authors`: the authors' closed form, which gives more noise."""
+    """How the noise follows from `epsilon`: the least that the accountant allows, or the authors' larger closed
+    form."""
 
     def for_run(self, rounds: int, samples: Sequence[int], batch_sizes: Sequence[int]) -> Self:  # noqa: ARG002
         if self.difference_clip is None and self.noise != 0:

@@ -1,10 +1,12 @@
-"""DP-SGD (Abadi et al. 2016, arXiv:1607.00133) on the samples of all nodes.
+"""DP-SGD: all-reduce SGD with clipped per-sample gradients and Gaussian noise, on the samples of all nodes.
 
     S_i: each of the N_i samples of node i, with probability b_i / N_i
     x+ = x - eta (1/n) sum_i [(1/b_i) sum_{k in S_i} clip_C(g_k(x)) + C s_i z_i],   z_i standard normal
 
 C is `clip`, and b_i is `batch_size`. s_i is noise / b_i with `trust: nobody`, and otherwise
 noise / (sqrt(n) min_j b_j).
+
+Reference: Abadi et al. 2016 (arXiv:1607.00133).
 """
 
 from collections import Counter

@@ -49,8 +49,8 @@ class PrivateMethod(Algorithm):
     """Which data sets count as adjacent. `replace`: one sample is replaced by any other. `remove`: one sample is
     omitted from all sums, which needs about half the noise."""
     trust: Literal["nodes", "nobody"] = "nodes"
-    """Who is trusted. `nodes`: each node adds a part of the noise, and only the mean over all nodes is private.
-    `nobody`: each node adds the full noise."""
+    """Who is trusted. `nodes`: each node adds a part of the noise, so only the mean over all nodes is private, and you
+    must trust the nodes and the network. `nobody`: each node adds the full noise."""
     randomness: Literal["secret", "seed"] = "secret"
     """Source of randomness for noise and sampling. `secret`: the operating system. `seed`: the run's seed, which is
     reproducible but not private."""

@@ -5,7 +5,7 @@
 for all vectors v that the method mixes. The method's state, messages and traffic are unchanged. No rule is linear or
 preserves the mean of all models, so methods that rely on either property are rejected.
 
-With dsgd and clipping this is ClippedGossip (He, Karimireddy and Jaggi 2022).
+Reference: He, Karimireddy and Jaggi 2022 (ClippedGossip), which is this method with `dsgd` and `clipping`.
 """
 
 from dataclasses import dataclass, replace

@@ -80,9 +80,8 @@ class PacingOptions:
     if the owner has fewer than 8 fragments (fewer than 16 with `bits: auto`). Raise it if a network round trip takes
     longer than sending one fragment."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
-    """Largest fraction of the training time that a node may lose to the CPU work of its asynchronous streams. On fast
-    links, the streams sync less often to stay within this budget. Work on cores that training leaves idle does not
-    count."""
+    """Largest fraction of the training time that a node may lose to the CPU work of its asynchronous streams. They sync
+    less often to stay within it. Work on idle cores does not count."""
 
 
 @dataclass(frozen=True, kw_only=True)

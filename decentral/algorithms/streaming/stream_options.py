@@ -43,18 +43,16 @@ class StreamOptions:
     """Options that both stream mixers and the method `streaming` have."""
 
     groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
-    """Which groups of nodes form the streams. `cliques`: the groups of the plan with `topology: auto`, otherwise
-    cliques that cover the graph. `edges`: one pair per edge. You can also list groups of neighbors, which may overlap.
-    Each group is a list of nodes, or a mapping such as `{nodes: [0, 4], bits: 4}`."""
+    """Which groups of nodes form the streams. `cliques`: the groups that `topology: auto` plans, otherwise cliques that
+    cover the graph. `edges`: one pair per edge. You can also list groups of neighbors, which may overlap. Each is a
+    list of nodes, or a mapping such as `{nodes: [0, 4], bits: 4}`."""
     bits: Width | None = None
     """Bits per element of a message, plus one scale per block. Below 16 bits, nodes send differences, with error
-    feedback. With `auto`, each stream adapts its bits, message size and window to its links. The default is `auto` for
-    asynchronous streams planned by `topology: auto`. With `schedule: auto` or `pass_steps`, the sync schedule sets the
-    default. Otherwise the default is 16."""
+    feedback. `auto` adapts to the links, and is the default for asynchronous streams under `topology: auto`. With
+    `schedule: auto` or `pass_steps`, the sync schedule sets the default. Otherwise the default is 16."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Number of elements per fragment. By default a model has 32 fragments, or fewer if a fragment would have less than
-    about 1,000 elements, and more if it has 32 M parameters or more. Large groups get more fragments, and a sync
-    schedule gets as many as it needs."""
+    """Number of elements per fragment. By default a model has 32 fragments: fewer if it is small, and more from 32 M
+    parameters, or if large groups or a sync schedule need them."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0

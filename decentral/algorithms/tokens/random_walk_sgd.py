@@ -14,6 +14,8 @@ With several tokens, nodes can estimate and regulate their number. Tokens fork i
 `fork_below`, and drop out if it is above twice `drop_above` (`topology/walks/token_population.py`). `loss` is the
 probability that a visit loses its token.
 
+Note: A node's loss counts by its fraction of the visits. With `kernel: simple`, that grows with its degree.
+
 Reference: Sun, Sun and Yin 2018 (arXiv:1809.04216).
 """
 
@@ -54,12 +56,11 @@ class RandomWalkSGD(TokenMethod):
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
     """Added to the square root of the second moment, for `adam`."""
     fork_below: Annotated[float | None, Field(gt=0)] = None
-    """Epsilon: threshold for forking. If half the estimated number of tokens is below it, a token forks at a visit with
-    probability 1 / `tokens`. By default tokens do not fork. With 10 tokens, a value of 2 makes up for lost tokens. Use
-    `decentral topology population` to test a value."""
+    """Epsilon: tokens may fork if half their estimated number is below this; by default they do not. With 10 tokens, 2
+    makes up for lost ones. `decentral topology population` tests a value."""
     drop_above: Annotated[float | None, Field(gt=0)] = None
-    """Epsilon_2: a token drops out if half the estimated number of tokens is above this threshold. Use at least three
-    times `fork_below`."""
+    """Epsilon_2: a token drops out if half their estimated number is above this. Use at least three times
+    `fork_below`."""
     loss: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Probability that a visit loses its token, to study the effect of lost tokens."""
 

@@ -9,8 +9,8 @@ In a round, with x_i node i's model, z_k token k's, g_i the gradient at x_i and 
 only local steps change it; with p = 1/2, the node's model and the token's both become their mean. Only visited nodes
 send anything.
 
-Reference: in the manner of Hendrikx 2022, "A principled framework for the design and analysis of token algorithms",
-which treats tokens as additional vertices of the graph that have no data.
+Reference: Hendrikx 2022 ("A principled framework for the design and analysis of token algorithms"), in whose manner
+tokens are additional vertices of the graph that have no data.
 """
 
 from copy import copy

@@ -81,19 +81,17 @@ class TokenMethod(Algorithm):
     tokens: Annotated[int, Field(ge=1, le=100_000)] = 1
     """Number of walking models."""
     visits: Annotated[int, Field(ge=1)] = 1
-    """Visits per token and round. With more visits, fewer position messages are needed to end rounds. But a node waits
-    at most `transport.timeout_s` for a round, and holds the memory of one gradient per visit until the round ends."""
+    """Visits per token and round. More visits need fewer messages, but each holds the memory of a gradient until the
+    round ends, which must be within `transport.timeout_s`."""
     meeting: Literal["independent", "average"] = "independent"
     """Whether tokens that are at the same node between two rounds stay independent, or are averaged."""
     counts_at: Literal["token", "nodes"] = "token"
-    """Where `srrw` and `hdt` keep their visit counts. `token`: each token carries the counts of all nodes, at 8 bytes
-    each. `nodes`: each node counts the visits of all tokens to itself, and a token's holder requests the counts of its
-    neighbors (`hdt`: of one neighbor), at 72 bytes each."""
+    """Where `srrw` and `hdt` keep their visit counts. `token`: each token carries those of all nodes, at 8 bytes each.
+    `nodes`: each node counts the visits of all tokens to itself, and a request for its count costs 72 bytes."""
     route: Literal["auto", "letters", "seeded"] = "auto"
-    """How a node learns that a token is arriving. `letters`: it waits for a message from any neighbor, and position
-    messages end each round. `seeded`: every node computes the routes of all tokens from the seed, so only tokens are
-    sent, over any transport, including NCCL. `auto` chooses `letters` with `survive`, `counts_at`, `fork_below`, `loss`
-    or a custom method. Otherwise it chooses `seeded`, and stages the tokens in CPU memory."""
+    """How a node learns that a token is arriving. `letters`: by messages from its neighbors. `seeded`: it computes all
+    routes from the seed, which also works over NCCL. `auto` is `letters` with `survive`, `counts_at`, `fork_below`,
+    `loss` or a custom method. Otherwise it is `seeded`, and stages tokens in CPU memory."""
     compression: SixteenBits = "none"
     """Send a token's model in 16 bits per element, as its difference from the initial model."""
     chain: Internal[Chain | None] = None

@@ -46,8 +46,8 @@ class D2(CorrectedGossip):
     """D2 (Tang et al. 2018): D-SGD with a correction that removes the bias of non-IID data, without extra traffic."""
 
     lazy: Literal["auto", "never"] = "auto"
-    """What to do if W has an eigenvalue below -1/3, for which D2 diverges. `auto`: use (I+W)/2, and print a notice.
-    `never`: reject W. In either case, W must be symmetric and fixed."""
+    """What to do if the mixing matrix W has an eigenvalue below -1/3, for which D2 diverges. `auto` uses (I+W)/2, and
+    `never` rejects W. In either case, W must be fixed."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "D2")

@@ -17,7 +17,9 @@ the learning rate rises, eta / eta' is taken as 1 (`rescale`).
 
 Without gradients, r^2 - l (1 + mu) r + l mu is the characteristic polynomial of the part of x along W's eigenvalue l.
 Its roots are within the unit circle if l is above -1 / (1 + 2 mu), which is -0.36 at mu = 0.9. Below that bound,
-differences between nodes grow at any learning rate, so (I+W)/2 replaces W.
+differences between nodes grow at any learning rate.
+
+Note: If the mixing matrix W has an eigenvalue below -1 / (1 + 2 `mu`), (I+W)/2 replaces it.
 
 Reference: Aketi, Hashemi and Roy 2023 (arXiv:2305.04792), Algorithm 1, with averaging rate 1, without momentum, and
 with the gradient at the mixed model, as in their code.

@@ -57,9 +57,8 @@ class GradientTracking(Algorithm):
     survives: ClassVar[bool] = True
 
     order: TrackingOrder = "mixed"
-    """Which of the three recursions to run. `mixed`: Koloskova, Lin and Stich 2021. `adapt-then-combine`: Aug-DGM, with
-    two exchanges per round. `adapt-while-communicate`: DIGing, which overlaps communication with the gradient
-    computation. All send two vectors."""
+    """Which recursion to run. `adapt-then-combine` (Aug-DGM) exchanges twice per round. `adapt-while-communicate`
+    (DIGing) overlaps communication with the gradient computation."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
