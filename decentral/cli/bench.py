@@ -38,7 +38,7 @@ def step(
 ) -> None:
     """Time one step of each method, also under `decentral.wrap`, and compare with compute alone and with DDP.
 
-    FILE defaults to the shipped experiment bench_step.
+    FILE defaults to bench_step.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.step import bench_step

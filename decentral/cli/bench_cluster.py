@@ -41,9 +41,8 @@ def cluster(
 ) -> None:
     """Measure the throughput of each method, DDP and decent-dp, relative to no communication.
 
-    The model's layers sleep instead of computing. FILE defaults to the shipped experiment bench_cluster; only its
-    nodes, device, transport and methods are used. decent-dp is included if it is installed and the number of nodes is a
-    power of two.
+    The model's layers sleep instead of computing. FILE defaults to bench_cluster; only its nodes, device, transport and
+    methods are used. decent-dp is included if it is installed and the number of nodes is a power of two.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.cluster import ClusterLoop, bench_cluster, select_rows

@@ -31,7 +31,7 @@ def compress(
     ] = "auto",
     json: AsJson = False,
 ) -> None:
-    """Time every compressor on one core or GPU: encoding with error feedback, and adding decoded vectors to a sum."""
+    """Time every compressor's encoding with error feedback, and its decoding, on one core or GPU."""
     size = round(parse_option("--parameters", parameters, COUNTS, 1, _MAX_PARAMETERS))
     if dtype not in ("float32", "float64"):
         raise ConfigError(f"--dtype: found {dtype!r}; required: float32 or float64")

@@ -37,8 +37,7 @@ def large(
 ) -> None:
     """Measure the step time, lag, CPU time and memory of each method with a large model.
 
-    The model sleeps instead of computing. FILE defaults to the shipped experiment bench_large; only its nodes,
-    transport and methods are used.
+    The model sleeps instead of computing. FILE defaults to bench_large; only its nodes, transport and methods are used.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.large import LargeLoop, bench_large, check_nodes

@@ -42,7 +42,7 @@ def chaos(
 ) -> None:
     """Train on this machine while processes are killed at random, and report the cost to the other nodes.
 
-    A killed process is restarted, and rejoins the run with a neighbor's model.
+    A killed process restarts with a neighbor's model.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults

@@ -14,21 +14,11 @@ from decentral.experiment.report.console import stdout
 
 HELP = """Export a model from a finished run, or from a run's latest checkpoint, as a safetensors file.
 
-The file contains parameters and buffers under the module's own names; its metadata names the run, the round and the
-model. To load it:
+Load it with `model.load_state_dict(safetensors.torch.load_file("model.safetensors"))`. For a model trained on a table,
+`decentral.load_encoding` reads the column encoding from the same file.
 
-```python
-from safetensors.torch import load_file
-
-model = my_module.build()  # the module that was trained
-model.load_state_dict(load_file("model.safetensors"))
-```
-
-A model trained on tabular data includes its column encoding; `decentral.load_encoding("model.safetensors")` applies it
-to raw rows.
-
-A pretrained model is written as a folder for `from_pretrained` (by default `model`), with its tokenizer and with LoRA
-adapters merged in. To get a single file instead, give an output name that ends in `.safetensors`.
+A pretrained model becomes a folder for `from_pretrained` (by default `model`), with its tokenizer and merged LoRA
+adapters, unless the output's name ends in `.safetensors`.
 """
 
 

@@ -115,10 +115,8 @@ def launch(
 ) -> None:
     """Write a script that trains, compares or sweeps on a cluster, and print the command that submits it.
 
-    This command starts nothing. For example, 8 nodes with --ranks-per-host 4 use 2 hosts. If you add --ranks-per-node
-    host, each node has 4 ranks, and the job uses 8 hosts. With `device: cuda` or `auto`, the job requests one GPU per
-    rank. After an interruption, run the same script again: it resumes from the latest checkpoint, or with the
-    unfinished runs. A sweep becomes a Slurm job array with one task per cell.
+    It starts nothing. With `device: cuda` or `auto`, the job requests one GPU per rank. After an interruption, run the
+    same script again to resume. A sweep becomes a Slurm job array with one task per cell.
     """
     from decentral.cli.launch_files import choose_run_folder, make_relative, make_secret, print_job, write_files
     from decentral.config.loading import find_experiment, load_experiment

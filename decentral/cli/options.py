@@ -43,7 +43,7 @@ def _note_namesake(file: Path) -> None:
 File = Annotated[
     Path,
     typer.Argument(
-        help="Experiment file (YAML), or the name of a shipped experiment: `decentral list` shows them.",
+        help="Experiment file (YAML), or a name from `decentral list`.",
         metavar="FILE",
         show_default=False,
         callback=_note_file,

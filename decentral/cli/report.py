@@ -23,8 +23,7 @@ def report(
 ) -> None:
     """Write RUN/report.html and print its table. Several runs get one report, in their common parent folder.
 
-    Runs that differ only in their seeds are pooled. The folder `report-files` gets the tables as CSV and LaTeX, and the
-    plots as PDF.
+    Runs that differ only in their seeds are pooled. `report-files/` gets the tables as CSV and LaTeX, and plots as PDF.
     """
     from decentral.experiment.report.joint_report import is_sweep, read_joint_report
     from decentral.experiment.report.joint_table import read_joint_comparison

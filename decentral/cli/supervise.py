@@ -36,10 +36,9 @@ def supervise(
 ) -> None:
     """Run your own script as a fault-tolerant job, and restart ranks that are killed.
 
-    Without a launcher, it starts all ranks. Under torchrun, mpirun or srun, each instance supervises one rank, so that
-    the launcher sees no failure. If the script calls `decentral.init({"survive": True})`, the other ranks train on
-    meanwhile. Otherwise all start again, and the script must load its own checkpoint. Put the options of this command
-    before the script.
+    Without a launcher, it starts all ranks; under one, each instance supervises one rank. If the script calls
+    `decentral.init({"survive": True})`, the other ranks continue during a restart. Otherwise all restart, and the
+    script must load its own checkpoint. Put this command's options before the script.
     """
     with import_without_collection():
         from decentral.runtime.launch.supervision.script_job import build_command, build_transport, supervise_script

@@ -41,8 +41,7 @@ def sweep(
 ) -> None:
     """Run `speedup` for each combination of the values under `sweep:` in FILE, and write one report.
 
-    Each combination is a cell. If a cell fails, it is reported and the others continue. The command then exits with the
-    failed cell's exit code.
+    If a combination (a cell) fails, the others continue, and the command exits with the failed cell's exit code.
     """
     with import_without_collection():
         from decentral.experiment.launching.sweep import SweepRequest, run_cell, run_sweep

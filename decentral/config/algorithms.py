@@ -19,14 +19,14 @@ class Optimizer(OpenSection):
     """The local optimizer of every node: any PyTorch optimizer, by name or import path. Other keys are its options."""
 
     name: str = Field("torch.optim.SGD", pattern=r"^[A-Za-z_][\w.]*\.[A-Za-z_]\w*$")
-    """Import path of a torch.optim.Optimizer, such as torch.optim.AdamW, or a short name, such as sgd, adamw, muon."""
+    """Import path, or a short name such as sgd, adamw or muon."""
     lr: float = Field(SGD_RATE, gt=0)
-    """Learning rate. The default 0.1 is that of SGD; every other optimizer has the default of its own class, such as
-    0.001 for adamw. Methods that take Adam's steps themselves have Adam's default."""
+    """Learning rate. The default 0.1 is for SGD; other optimizers have their own, such as 0.001 for adamw and for
+    methods with built-in Adam steps."""
     schedule: LearningRate = Constant()
-    """Learning-rate schedule: constant, step, inverse, cosine, linear or a file, with an optional warm-up."""
+    """Learning-rate schedule."""
     batch_scaling: Annotated[BatchScaling, NameShorthand] | None = None
-    """Rule that scales the learning rate with the batch size; none by default."""
+    """Rule that scales the learning rate with the batch size."""
 
     @field_validator("name", mode="before")
     @classmethod

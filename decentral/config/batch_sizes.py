@@ -8,7 +8,7 @@ from decentral.config.section import ByName, NameShorthand, Section
 
 
 class FixedBatch(Section):
-    """The batch size stays at `batch_size`. Samples are counted, for comparison with adaptive batch sizes."""
+    """The batch size stays at `batch_size`, and samples are counted for comparisons."""
 
     name: Literal["none"]
 
@@ -17,7 +17,7 @@ class GrowingBatch(Section):
     """The batch size starts at `batch_size` and grows in multiples of it."""
 
     max_size: int = Field(1024, ge=2, le=2**20)
-    """Largest batch size. A batch never exceeds the number of samples on its node."""
+    """Largest batch size."""
     agree_every: int | None = Field(None, ge=1)
     """Rounds between changes of the batch size. Each node then takes the largest size that it or a neighbor requests.
     By default each node adapts at once, from its own gradients."""
@@ -40,14 +40,14 @@ class NormTest(GrowingBatch):
     eta: float = Field(0.5, gt=0)
     """Tolerated ratio of noise to norm. Smaller values give larger batches."""
     every: int = Field(1, ge=1)
-    """Number of batches from one test to the next."""
+    """Batches between tests."""
 
 
 AdaptiveBatch = Annotated[DiveBatch | NormTest | FixedBatch, ByName, NameShorthand]
 
 
 class BatchScaling(Section):
-    """Scaling of the learning rate with the batch size."""
+    """Scales the learning rate with the batch size."""
 
     name: Literal["auto", "linear", "sqrt"] = "auto"
     """auto: linear for SGD, sqrt for Adam and its variants."""

@@ -43,7 +43,7 @@ class TwoSpeedTime(Section):
 
 
 class TraceTime(Section):
-    """Measured times in seconds from a text file, one line per gradient. The file repeats when it is exhausted."""
+    """Measured times in seconds, one line per gradient. The file repeats."""
 
     name: Literal["trace"]
     file: Path
@@ -72,7 +72,7 @@ class Interval(Section):
 
 
 class SlowTime(Interval):
-    """A straggler: a node that slows down or pauses during an interval."""
+    """A node that slows down or pauses during an interval."""
 
     slowdown: float | None = Field(None, gt=1)
     """Factor by which gradients take longer; null pauses the node."""
@@ -89,12 +89,11 @@ class Crash(Interval):
 
     rejoin: Literal["own", "neighbor"] = "own"
     """State with which the node rejoins: its own or, for asynchronous methods, the model of the neighbor with the most
-    steps. As in a real run, up to four neighbors each send a part of the model; all bytes are attributed to the first
-    neighbor."""
+    steps, which is charged all bytes of the transfer."""
 
 
 class LinkTime(LinkValues):
-    """Latency, bandwidth and message loss of one link, in both directions, if they differ from the defaults."""
+    """Latency, bandwidth and message loss of one link, in both directions."""
 
     loss: float | None = Field(None, ge=0, le=0.9)
     """Fraction of messages that are lost; by default `clock.loss`."""
@@ -106,8 +105,8 @@ class RealSize(Section):
     parameters: float = Field(ge=1, le=1e13)
     """Number of trained parameters, such as 1e9."""
     gradient_s: float = Field(gt=0)
-    """Seconds per gradient of the larger model on the fastest node. The larger model's CPU times are scaled by the
-    ratio of the clock's gradient time to this one."""
+    """Its seconds per gradient on the fastest node. Its CPU times are scaled by the clock's gradient time divided by
+    this one."""
     cores: float = Field(1.0, gt=0, le=8)
     """CPU cores that each node has free for communication."""
 
@@ -118,23 +117,21 @@ class Clock(LinkSettings):
     gradient_s: float | list[float] = Field(0.01)
     """Seconds per gradient; a list has one number for each node."""
     batch_size: int | None = Field(None, ge=1)
-    """Batch size to which `gradient_s` applies; other batch sizes take proportional time. By default every gradient
-    takes `gradient_s`."""
+    """If set, `gradient_s` applies to this batch size, and other sizes take proportional time."""
     varies: ComputeTime = ConstantTime()
-    """Distribution of gradient times: constant, log-normal, exponential, two-speed, or a trace of measured ones."""
+    """Distribution of gradient times."""
     stragglers: list[SlowTime] = Field([])
     """Nodes that are slower, once or at random intervals."""
     crashes: list[Crash] = Field([])
     """Nodes that are down, once or at random intervals."""
     network: GraphName = None
-    """Which pairs of nodes have a link. graph: only the edges of the experiment's `topology`; traffic between other
-    pairs is routed over them. The name or section of another topology: only the edges of that graph. all-pairs: every
-    pair. The default is `graph` if all edges have a bandwidth and this section gives no bandwidth or latency, else
-    all-pairs."""
+    """Which pairs of nodes have a link: `all-pairs`, `graph` for the edges of the experiment's `topology`, or another
+    topology. Other traffic is routed over these links. The default is `graph` if all edges have a bandwidth and this
+    section gives no bandwidth or latency, else `all-pairs`."""
     latency_s: Latency = 0.001
-    """Seconds that a message takes one way on any link, or a time such as 10ms."""
+    """One-way latency of each link, in seconds or as 10ms."""
     rate_bit_s: Bandwidth = 1e9
-    """Bits per second of each link in each direction, or a bandwidth such as 100mbit; null for no limit."""
+    """Bandwidth of each link in each direction, in bits per second or as 100mbit; null for no limit."""
     node_rate_bit_s: Bandwidth = None
     """Bandwidth of each node's uplink, which all its links share; null for no limit."""
     rates: MatrixSource | None = None
@@ -144,8 +141,7 @@ class Clock(LinkSettings):
     latencies: MatrixSource | None = None
     """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form; or one value for all links."""
     decimal: Decimal = None
-    """Decimal separator of the files of `rates` and `latencies`; needed only if no number shows it, as 1,250 does
-    not."""
+    """Decimal separator of these files, if their numbers are ambiguous, like 1,250."""
     preset: Preset | None = None
     """A built-in network; `rates` and `latencies` override its values."""
     links: list[LinkTime] = Field([])
@@ -155,16 +151,14 @@ class Clock(LinkSettings):
     ring, recursive halving, and sending over all links at once, with the slowest node as a leaf if that is faster. If
     `network` is a graph, the all-reduce uses spanning trees."""
     real_size: RealSize | None = None
-    """A larger model that the simulated one represents. Asynchronous streams take the CPU time, and have the memory
-    limits, of that model."""
+    """A larger model, whose CPU time and memory limits apply to asynchronous streams."""
     loss: float = Field(0.0, ge=0, le=0.9)
-    """Fraction of messages and acknowledgments that each link loses. A message is resent until it is acknowledged.
-    All-reduces lose nothing."""
+    """Fraction of messages and acknowledgments that each link loses; lost messages are resent. All-reduces lose
+    nothing."""
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)
-    """Starvation limit. The run fails if a node waits for others without taking a step, while the nodes take this many
-    steps on average."""
+    """The run fails if a node waits without a step while the nodes take this many steps on average."""
     log: bool = False
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None

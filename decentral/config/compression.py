@@ -52,14 +52,14 @@ class QSGD(Section):
     """Number of levels between 0 and the norm (s in the paper), instead of `bits`. Published code calls s = 2^b - 1
     levels b bits, without counting the sign: 15 levels are 4 bits there, and 5 here."""
     per: Literal["vector", "tensor"] = "vector"
-    """Whether to use one norm for the whole vector, or one per parameter tensor, as most published code does."""
+    """One norm for the whole vector, or one per parameter tensor, as in most published code."""
     norm: Literal["l2", "inf"] = "l2"
     """The 2-norm, as in QSGD, or the largest magnitude, as in LEAD (with blocks of 512)."""
     block: int = Field(0, ge=0, le=2**31 - 4, multiple_of=4)
     """Elements that share a norm; 0 for the whole vector."""
     unbiased: bool = True
-    """Whether the decoded vector equals the original in expectation. false scales it down instead, which reduces the
-    error, as methods with public copies require."""
+    """Whether the result is unbiased. false scales it down to reduce the error, as methods with public copies
+    require."""
 
 
 class Int8(Section):
@@ -128,9 +128,9 @@ class _Counted(_Sparse):
     fraction: float | None = Field(None, gt=0, le=1)
     """k as a fraction of all elements; 0.01 by default. At least one element is sent."""
     k: int | None = Field(None, ge=1)
-    """Number of elements to send, instead of `fraction`; all elements if there are fewer."""
+    """Number of elements to send, instead of `fraction`."""
     per: Literal["vector", "tensor"] = "vector"
-    """Whether to send k elements of the whole vector, or k per parameter tensor, as most published code does."""
+    """k elements of the whole vector, or k per parameter tensor, as in most published code."""
 
 
 class TopK(_Counted):
@@ -150,7 +150,7 @@ class BlockTopK(_Sparse):
 
     name: Literal["block-top-k"]
     block: int = Field(128, ge=1, le=65_536)
-    """Elements per block. An index takes one byte for blocks of up to 256 elements, and otherwise two."""
+    """Elements per block. An index takes one byte, or two above 256."""
     keep: int = Field(1, ge=1, le=65_536)
     """Elements sent per block, at most `block`."""
 

@@ -57,7 +57,7 @@ class MNIST(Images):
 
     name: Literal["mnist"]
     root: Path
-    """Folder with the files, or its parent; relative to the experiment file."""
+    """Folder with the files, or its parent."""
     split: Literal["balanced", "byclass", "bymerge", "digits", "letters", "mnist"] | None = None
     """Split of EMNIST, if the folder holds several."""
 
@@ -77,8 +77,7 @@ class CIFAR10(Images):
 
     name: Literal["cifar10"]
     root: Path
-    """Folder with data_batch_1 or data_batch_1.bin, or with cifar-10-python.tar.gz, or its parent; relative to the
-    experiment file."""
+    """Folder with data_batch_1 or data_batch_1.bin, or with cifar-10-python.tar.gz, or its parent."""
 
 
 class CIFAR100(Images):
@@ -86,7 +85,7 @@ class CIFAR100(Images):
 
     name: Literal["cifar100"]
     root: Path
-    """Folder with train and test, or with cifar-100-python.tar.gz, or its parent; relative to the experiment file."""
+    """Folder with train and test, or with cifar-100-python.tar.gz, or its parent."""
     labels: Literal["fine", "coarse"] = "fine"
     """fine: 100 classes. coarse: 20 groups of five."""
 
@@ -95,13 +94,12 @@ class Columns(Section):
     """Data that may have columns."""
 
     context: int | None = Field(None, ge=2, le=1 << 20)
-    """Tokens per sample. With this key, the file or folder is read as text for a language model. The models gru and
-    gpt, and pretrained ones, imply a context of 64."""
+    """Tokens per sample, to read the data as text. The models gru and gpt, and pretrained ones, imply 64."""
     include: list[str | int] = Field([])
     """Columns that are inputs although they look like row numbers, such as a year that rises from row to row."""
     spellings: Literal["merge", "keep"] | None = None
-    """How to handle classes or categories that differ only in case, spaces or a final period, such as Yes and yes.
-    They are an error by default. merge: they are one value. keep: they are different values."""
+    """Whether to merge or keep values that differ only in case, spaces or a final period, such as Yes and yes. They are
+    an error by default."""
 
     @model_serializer(mode="wrap")
     def _record(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
@@ -114,11 +112,11 @@ class TableFile(Columns):
     """A table with a sample in each row, NumPy arrays, or a text."""
 
     name: str
-    """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file, relative to the experiment file. With {node} in
-    it, each node inserts its index there and reads its own file, as with `local`."""
+    """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file. With {node} in it, each node reads its own file,
+    as with `local`."""
     local: bool = False
-    """Whether each node reads its own file of this name, and has its own test samples. Nodes exchange names and sums,
-    but never rows."""
+    """Whether each node has its own file of this name, and its own test samples. Nodes exchange names and sums, but
+    never rows."""
     label: str | int | None = None
     """Column or array with the targets; by default the one called label, target, class or y."""
     exclude: list[str | int] = Field([])
@@ -129,14 +127,13 @@ class TableFile(Columns):
     encoding: str | None = None
     """Encoding of a non-Unicode text file, such as cp1251 or gbk; by default Western European."""
     decimal: Literal["point", "comma"] | None = None
-    """Decimal separator of a text file; needed only if no number shows it, as 1,234 does not."""
+    """Decimal separator of a text file, if its numbers are ambiguous, like 1,234."""
     size: int | None = Field(None, ge=1, le=4096)
     """Height and width to which images in a .parquet file are scaled and cropped."""
     test: Path | None = None
     """File of the same form with the test samples; by default, part of the rows is held out."""
     test_fraction: float = Field(TEST_FRACTION, gt=0, lt=1)
-    """Fraction of the rows held out for testing if there is no test set. The split is stratified by class, and the same
-    for every seed."""
+    """Fraction held out if there is no test set. The split is stratified by class, and the same for every seed."""
     standardize_by: Literal["training", "test"] = "training"
     """The rows that give the scales of the columns. With `test`, that file alone also decides the columns, categories
     and classes, so exported models reveal it. Differential privacy requires `test`."""
@@ -151,34 +148,32 @@ class DataFolder(Columns):
     """A folder with one subfolder of images per class, Parquet parts, text files, or the output of `save_to_disk`."""
 
     name: str
-    """Path of the folder, with a slash, such as ./flowers; relative to the experiment file."""
+    """Path of the folder, with a slash, such as ./flowers."""
     size: int | None = Field(None, ge=1, le=4096)
     """Height and width to which images are scaled and cropped; needed if they have different sizes."""
     label: str | int | None = None
-    """Column with the targets, in data sets that have columns."""
+    """Column with the targets."""
     exclude: list[str | int] = Field([])
-    """Columns to exclude from the inputs, in data sets that have columns."""
+    """Columns to exclude from the inputs."""
     missing: Literal["drop", "fill"] | None = None
-    """How to handle missing values, as for a table, in data sets that have columns."""
+    """How to handle missing values, as for a table."""
     test_fraction: float = Field(TEST_FRACTION, gt=0, lt=1)
-    """Fraction of the samples held out for testing if there is no test set. The split is stratified by class, and the
-    same for every seed."""
+    """Fraction held out if there is no test set. The split is stratified by class, and the same for every seed."""
 
 
 class LibSVM(Section):
     """Files of the LIBSVM collection, such as a9a or epsilon, as they are published; features are not scaled.
 
-    Labels may be any numbers, such as -1 and 1; classes are numbered in their order.
+    Labels may be any numbers, such as -1 and 1.
     """
 
     name: Literal["libsvm"]
     file: Path
-    """File with the training samples, relative to the experiment file; it may be compressed as .bz2, .gz or .xz."""
+    """File with the training samples; it may be compressed as .bz2, .gz or .xz."""
     test: Path | None = None
     """File with the test samples; by default, part of the samples is held out."""
     test_fraction: float | None = Field(None, ge=0, lt=1)
-    """Fraction of the samples held out for testing if there is no test file; 0.2 by default. The split is stratified by
-    class, and the same for every seed. With 0, models train on all samples and are scored on these."""
+    """Fraction held out if there is no test file; 0.2 by default. With 0, models are scored on the training samples."""
 
     def as_predating_checks(self) -> Self:
         return self.model_copy(update={"test_fraction": self.test_fraction or 0.0})
@@ -199,7 +194,7 @@ class Quadratics(Section):
 
 
 class PydocTopics(Section):
-    """Characters of Python's own help texts, by topic: `pydoc_data.topics`.
+    """Characters of Python's own help texts, by topic.
 
     They differ between versions of Python, so a run records their sha256. A paragraph in several topics is kept only in
     the first; windows of `context` characters neither overlap nor cross topics.

@@ -33,7 +33,7 @@ class MLP(Section):
     hidden: list[Annotated[int, Field(ge=1)]] = Field([64])
     """Widths of the hidden layers."""
     gain: float = Field(1.0, gt=0)
-    """Constant factor on the outputs, for optimizers that hold the weight norms fixed."""
+    """Factor on the outputs, for optimizers that fix the weights' norms."""
 
 
 class CNN(Section):
@@ -85,8 +85,7 @@ class LoRA(Section):
     alpha: float = Field(16.0, gt=0)
     """An adapter's output is multiplied by alpha / r."""
     modules: list[str] | None = Field(None, min_length=1)
-    """Names of the layers that get an adapter, such as [q_proj, v_proj]; by default all linear ones but the output
-    layer."""
+    """Layers that get an adapter, such as [q_proj, v_proj]; by default all linear ones but the output layer."""
 
 
 class Pretrained(Section):

@@ -100,14 +100,14 @@ Decimal = Literal["point", "comma"] | None
 
 
 class LinkValues(Section):
-    """Bandwidth and latency of one link, in both directions, if they differ from the defaults."""
+    """Bandwidth and latency of one link, in both directions."""
 
     between: tuple[int, int]
     """The two nodes."""
     latency_s: Latency = 0.0
-    """Seconds that a message takes one way, or a time such as 10ms. By default the link keeps its latency."""
+    """One-way latency, in seconds or as 10ms; by default the network's."""
     rate_bit_s: Bandwidth = None
-    """Bits per second, or a bandwidth such as 100mbit. By default the link keeps its bandwidth."""
+    """Bandwidth, in bits per second or as 100mbit; by default the network's."""
 
 
 class LinkSettings(Section):
@@ -265,7 +265,7 @@ class LinkSettings(Section):
 
 
 class Network(LinkSettings):
-    """An emulated network, with the keys of `clock`. A plain string is a preset, a `network`, or `rates`."""
+    """An emulated network. A plain string is a preset, a `network`, or `rates`."""
 
     preset: Preset | None = None
     """A built-in network; `rates` and `latencies` override its values."""

@@ -28,7 +28,7 @@ class RandomReshuffling(Section):
 
 
 class SingleShuffle(Section):
-    """The same permutation in all epochs; a minibatch continues into the next epoch, so that no sample is skipped."""
+    """Like random-reshuffling, but with the same permutation in all epochs."""
 
     name: Literal["single-shuffle"]
 
@@ -56,7 +56,7 @@ class EasyFirst(PacedOrder):
 
 
 class HardFirst(PacedOrder):
-    """Minibatches are drawn from a growing fraction of the hardest samples; random reshuffling follows."""
+    """Like curriculum, but the hardest samples come first."""
 
     name: Literal["anti-curriculum"]
 

@@ -11,15 +11,13 @@ from decentral.config.section import Section
 class Participation(Section):
     """Partial participation: absent nodes neither compute nor send.
 
-    A plain number is shorthand for `fraction`, and a plain path for `trace`.
+    A plain number means `fraction`, and a plain path `trace`.
     """
 
     fraction: float = Field(1.0, gt=0, le=1)
-    """Fraction of all nodes sampled in each draw, such as 0.1. With a trace, they are sampled among the available
-    nodes."""
+    """Fraction of all nodes that each draw samples, among those that are available."""
     trace: Path | None = None
-    """Table with a row for each draw and a column for each node: 1 if it is available, else 0. The table repeats when
-    it is exhausted."""
+    """Table with a row per draw and a column per node: 1 if it is available, else 0. The table repeats."""
     every: int | None = Field(None, ge=1)
     """Rounds between draws: a multiple of the method's `every`, which is the default."""
 

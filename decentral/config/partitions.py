@@ -52,7 +52,7 @@ class Quantity(Section):
 
     name: Literal["quantity"]
     alpha: float = Field(1.0, gt=0, le=1e6)
-    """Small alpha: few nodes hold nearly everything. Large alpha: equal sizes."""
+    """With a small alpha, few nodes hold nearly everything."""
     min_samples: int = Field(2, ge=1)
     """Resample until every node holds at least this many samples."""
 
@@ -94,7 +94,7 @@ class ImageShift(Section):
     noise: float = Field(0.0, ge=0, le=10)
     """Each image gets normal noise, with a standard deviation that is drawn for each node from 0 to noise."""
     test: bool = False
-    """Whether each node's own model is tested on shifted test samples; the averaged model never is."""
+    """Whether the nodes' own models, but never their average, are tested on shifted samples."""
 
 
 class AffineShift(Section):
@@ -106,7 +106,7 @@ class AffineShift(Section):
     offset: float = Field(0.0, ge=0, le=100)
     """Standard deviation of t, drawn for each node and feature."""
     test: bool = False
-    """Whether each node's own model is tested on shifted test samples; the averaged model never is."""
+    """Whether the nodes' own models, but never their average, are tested on shifted samples."""
 
 
 Shift = Annotated[ImageShift | AffineShift, ByName, NameShorthand]

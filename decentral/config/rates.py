@@ -16,7 +16,7 @@ class Rate(Section, ABC):
     warmup: int = Field(0, ge=0)
     """Number of warm-up rounds w. They use 1/w, 2/w, ... of the scheduled learning rate."""
     warmup_from: float | None = Field(None, gt=0)
-    """Learning rate of the first round, from which the warm-up rises linearly, as in Goyal et al. 2017."""
+    """Learning rate at which the warm-up starts (Goyal et al. 2017)."""
 
     def factor(self, round: int, rounds: int, lr: float = 1.0) -> float:
         """Return the factor on `lr` in a round, 0, 1, 2, ..., of an experiment with `rounds` rounds."""
@@ -80,8 +80,7 @@ class Falling(Rate):
     """The learning rate decays from `lr` to `final` times `lr`."""
 
     rounds: int | None = Field(None, ge=1)
-    """Rounds over which the learning rate decays, by default the whole experiment. Later rounds keep the final
-    value."""
+    """Rounds of the decay; by default all. Later rounds keep the final value."""
     final: float = Field(0.0, ge=0, le=1)
     """Final learning rate, as a fraction of `lr`."""
 
@@ -113,13 +112,13 @@ class Linear(Falling):
 
 
 class Refined(Rate):
-    """Factors from a file that `decentral explain FILE --refine` wrote. A plain path is shorthand for this section."""
+    """Factors that `decentral explain FILE --refine` wrote. A plain path means this section."""
 
     name: Literal["refined"]
     file: str = Field(min_length=1)
     """Text file with one factor on `lr` on each line."""
     rounds: int | None = Field(None, ge=1)
-    """Rounds to which the factors are stretched, by default the whole experiment. Later rounds keep the last factor."""
+    """Rounds to which the factors are stretched; by default all. Later rounds keep the last factor."""
     _interpolate: Callable[[int, int], float] | None = PrivateAttr(default=None)
     _fingerprint: int = PrivateAttr(default=0)
 

@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
-from decentral.config.schema_sections import Key, Sections
+from decentral.config.schema_sections import BOOLEAN, REQUIRED, Key, Sections
 
 INTRODUCTION = """\
 # The experiment file
 
-The keys of an experiment file, with their types, defaults and meaning. This page is generated from the code.
+This page lists the keys of an experiment file as `key=default` (type). It is generated from the code.
 
 ```yaml
 # ring.yaml
@@ -19,36 +19,37 @@ algorithm: dsgd
 topology: ring
 ```
 
-- A section that only has a `name` can be written as that name: `topology: ring` is `topology: {name: ring}`.
-- `-s key=value` overrides one key on the command line: `-s optimizer.lr=0.05`, `-s partition=iid`.
-- Unknown keys are errors. The format is YAML 1.2: `no` is text, and `1e-3` a number. Anchors and tags are not
-  supported. Tabs may separate values, but not indent. The file is read as UTF-8 or UTF-16, or else, with a notice, in
-  the Windows code page.
+- `topology: ring` is short for `topology: {name: ring}`, and likewise for other sections.
+- `-s optimizer.lr=0.05` overrides one key on the command line.
+- The format is YAML 1.2, without anchors and tags: `no` is text, and `1e-3` a number. Unknown keys are errors.
 - Paths are relative to the folder of the experiment file; graph files are also found in the current folder.
 """
 
 
 def build_reference(elsewhere: Mapping[str, str] | None = None) -> str:
-    """Return the page as Markdown.
+    """Return the page as Markdown. A key that several sections have is described in the first of them.
 
     Args:
         elsewhere: links to the sections that other pages describe, by their headings, such as `algorithm: dsgd`. A
             link under `algorithm` stands for all methods.
     """
     sections = Sections(elsewhere)
-    lines = [INTRODUCTION, "## Top-level keys", "", *format_table(sections.list_keys())]
+    lines = [INTRODUCTION, "## Top-level keys", "", *map(_format_item, sections.list_keys())]
+    homes: dict[Key, str] = {}  # the heading under which a key is described
     for top_key in sections.top_keys:
         titles = sections.list_titles(top_key)
         if titles and top_key not in titles:
             lines += ["", f"## {top_key}"]
-        keys = {title: sections.list_keys(title) for title in titles}
-        shared = find_shared_keys({title: each for title, each in keys.items() if title != top_key})
         for title in titles:
             lines += ["", f"{'##' if title == top_key else '###'} {title}", "", sections.describe(title)]
-            link = f"#shared-keys-of-{top_key}"
-            lines += format_keys(keys[title], {key: link for key, users in shared.items() if title in users})
-        if shared:
-            lines += ["", f"### Shared keys of {top_key}", "", *format_shared_table(shared)]
+            keys: dict[str, list[Key]] = {}
+            for key in sections.list_keys(title):
+                keys.setdefault(homes.setdefault(key, title), []).append(key)
+            items = [*map(_format_item, keys.pop(title, ()))]
+            for home, shared in keys.items():
+                names = ", ".join(key.name for key in shared)
+                items.append(f"- {names}: see [{home.rpartition(': ')[2]}]({sections.link(home)}).")
+            lines += ["", *items] if items else []
     return "\n".join(lines) + "\n"
 
 
@@ -62,35 +63,40 @@ def find_shared_keys(keys: Mapping[str, Sequence[Key]]) -> dict[Key, list[str]]:
 
 
 def format_keys(keys: Sequence[Key], links: Mapping[Key, str]) -> list[str]:
-    """Return the lines of a section's keys: a table, and a line for those whose identities have `links`."""
-    own = [key for key in keys if key.identity not in links]
-    shared = [
-        f"[{key.name}]({links[key.identity]})" + (f" ({key.default})" if key.default else "")
-        for key in keys
-        if key.identity in links
-    ]
-    lines = ["", *format_table(own)] if own else []
-    return [*lines, "", f"Shared keys, with their defaults: {', '.join(shared)}."] if shared else lines
-
-
-def format_table(keys: Sequence[Key]) -> list[str]:
-    """Return the lines of a table of keys."""
-    return ["| key | type | default | meaning |", "|---|---|---|---|", *map(_format_row, keys)]
+    """Return the lines of a section's keys: a list, and a line for those whose identities have `links`."""
+    own = [_format_item(key) for key in keys if key.identity not in links]
+    shared = []
+    for key in keys:
+        if key.identity in links:
+            name, note = _attach_default(key)
+            shared.append(f"[{name}]({links[key.identity]})" + (f" ({note})" if note else ""))
+    lines = ["", *own] if own else []
+    return [*lines, "", f"Shared keys: {', '.join(shared)}."] if shared else lines
 
 
 def format_shared_table(shared: Mapping[Key, Sequence[str]]) -> list[str]:
-    """Return the lines of a table of shared keys. Where two have the same name, their rows name their sections."""
+    """Return the lines of a list of shared keys. Where two have the same name, their items name their sections."""
     names = [key.name for key in shared]
-    rows = []
+    items = []
     for key, titles in shared.items():
         users = ", ".join(title.rpartition(": ")[2] for title in titles)
         meaning = f"{key.meaning} (Applies to {users}.)" if names.count(key.name) > 1 else key.meaning
-        rows.append(_format_row([key.name, key.kind, meaning]))
-    return ["| key | type | meaning |", "|---|---|---|", *rows]
+        items.append(_format_item(key._replace(meaning=meaning)))
+    return items
 
 
-def _format_row(cells: Sequence[str]) -> str:
-    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+def _attach_default(key: Key) -> tuple[str, str]:
+    """Return a key as `name=default`, and a note on a default that cannot be written so."""
+    if key.default.count("`") == 2:
+        return f"{key.name[:-1]}={key.default[1:]}", ""
+    return key.name, key.default if key.default in ("", REQUIRED) else f"default {key.default}"
+
+
+def _format_item(key: Key) -> str:
+    name, note = _attach_default(key)
+    is_evident = key.kind == BOOLEAN and name != key.name  # from the default
+    details = "; ".join(filter(None, ["" if is_evident else key.kind, note]))
+    return f"- {name} ({details}): {key.meaning}" if details else f"- {name}: {key.meaning}"
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ class GhostNoise(Section):
     scale: bool = True
     """Whether channels are scaled."""
     after: LayerNames | None = None
-    """Names of the layers whose outputs get noise, with * as a wildcard. By default all normalization layers; in a
-    model without any, all linear and convolution layers but the last."""
+    """Layers whose outputs get noise, with * as a wildcard. By default all normalization layers, or else all linear and
+    convolution layers but the last."""
 
 
 class Spectral(Section):

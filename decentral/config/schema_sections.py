@@ -1,6 +1,6 @@
 """Reads the sections of an experiment file, and their keys, from its JSON schema. `reference.py` lays them out."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from decentral.config.experiment import Experiment
@@ -28,14 +28,15 @@ MEANINGS = {
 """Meanings of the keys whose sections describe themselves."""
 
 MAX_ALTERNATIVES = 12
-TYPES = {"integer": "integer", "number": "number", "string": "text", "boolean": "`true`, `false`", "object": "mapping"}
+BOOLEAN, REQUIRED = "boolean", "**required**"
+TYPES = {"integer": "integer", "number": "number", "string": "text", "boolean": BOOLEAN, "object": "mapping"}
 BOUNDS = {"exclusiveMinimum": ">", "minimum": "≥", "exclusiveMaximum": "<", "maximum": "≤"}
 
 Schema = Mapping[str, Any]
 
 
 class Key(NamedTuple):
-    """A key of a section, as the cells of its row."""
+    """A key of a section, with each field as Markdown."""
 
     name: str
     kind: str
@@ -99,13 +100,14 @@ class Sections:
         keys = []
         for key, part in _own_properties(section).items():
             is_required = key in section.get("required", ())
-            default = "**required**" if is_required else self._format_default(part.get("default"))
+            default = REQUIRED if is_required else self._format_default(part.get("default"))
             allows_null = {"type": "null"} in part.get("anyOf", ()) and (is_required or part.get("default") is not None)
             kind = self._describe_type(part) + (" or `null`" if allows_null else "")
             keys.append(Key(f"`{key}`", kind, default, _join_lines(part) or MEANINGS.get(key, "")))
         return keys
 
-    def _link(self, title: str) -> str:
+    def link(self, title: str) -> str:
+        """Return the target of a link to a section."""
         return self._elsewhere.get(title, f"{self._page}#{_anchor(title)}")
 
     def _format_default(self, value: Any) -> str:
@@ -126,23 +128,37 @@ class Sections:
         if "$ref" in schema:
             name = schema["$ref"].rpartition("/")[2]
             title = self._places[name][1]
-            return f"[{self._constant(name) or title}]({self._link(title)})"
+            return f"[{self._constant(name) or title}]({self.link(title)})"
         if options := [one for one in schema.get("anyOf") or schema.get("oneOf") or () if one != {"type": "null"}]:
             if len(options) > MAX_ALTERNATIVES:
                 _, first = self._places[next(_find_references(options))]
                 if (kind := first.partition(":")[0]) in self._elsewhere:
                     return f"a [method]({self._elsewhere[kind]})"
-                return f"one of the [{kind} sections]({self._link(first)})"
+                return f"one of the [{kind} sections]({self.link(first)})"
             *others, last = dict.fromkeys(map(self._describe_type, options))
-            single = " or ".join(others)
-            is_repeated = " or " in single and last == f"list of {single}"
-            return " or ".join([*others, "a list of these" if is_repeated else last])
+            is_repeated = len(others) > 1 and last == f"list of {_join_alternatives(others)}"
+            return _join_alternatives([*others, "a list of these" if is_repeated else last])
         if "enum" in schema or "const" in schema:
             return ", ".join(f"`{one}`" for one in schema.get("enum", [schema.get("const")]))
         if schema.get("type") == "array":
-            return f"list of {self._describe_type(schema.get('items', {}))}"
-        bounds = [f"{sign} {_format_number(schema[key])}" for key, sign in BOUNDS.items() if key in schema]
-        return f"{TYPES.get(schema.get('type', ''), 'any value')} {', '.join(bounds)}".strip()
+            item = self._describe_type(schema.get("items", {}))
+            return "nested list" if item.endswith("a list of these") else f"list of {item}"
+        return f"{TYPES.get(schema.get('type', ''), 'any value')} {_format_bounds(schema)}".strip()
+
+
+def _join_alternatives(kinds: Sequence[str]) -> str:
+    return " or ".join(filter(None, [", ".join(kinds[:-1]), kinds[-1]]))
+
+
+def _format_bounds(schema: Schema) -> str:
+    """Return the bounds of a number, such as `> 0`, `in (0, 1]`, or `1..64` for an integer."""
+    bounds = [(sign, schema[key]) for key, sign in BOUNDS.items() if key in schema]
+    if len(bounds) != 2:
+        return ", ".join(f"{sign} {_format_number(value)}" for sign, value in bounds)
+    (above, low), (below, high) = bounds
+    if schema["type"] == "integer":
+        return f"{_format_number(low + (above == '>'))}..{_format_number(high - (below == '<'))}"
+    return f"in {'(' if above == '>' else '['}{low:g}, {high:g}{')' if below == '<' else ']'}"
 
 
 def _format_inline(value: Any) -> str:

@@ -24,7 +24,7 @@ class Dense(Section):
 
 class _OfLayers(Section):
     layers: LayerNames | None = None
-    """Names of the layers to sparsify, with * as a wildcard; by default all that have a weight matrix or filters."""
+    """Layers to sparsify, with * as a wildcard; by default all with a weight matrix or filters."""
     exclude: LayerNames | None = None
     """Names of layers to exclude."""
 

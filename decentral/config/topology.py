@@ -41,9 +41,8 @@ class Matcha(Section):
     budget: float = Field(0.5, gt=0, le=1)
     """Mean fraction of the matchings used in a round; 1 for all edges in every round."""
     weight: Literal["nonnegative", "published"] = "nonnegative"
-    """Mixing weight of all edges. published: the weight that mixes fastest in expectation, as in the paper; a node with
-    several active edges may then have a negative self-weight. nonnegative: the fastest weight that keeps all
-    self-weights nonnegative."""
+    """Mixing weight of all edges. published: the paper's, which mixes fastest but may make self-weights negative.
+    nonnegative: the fastest that does not."""
     seed: int = Field(0, ge=0, lt=2**31)
     """Seed of the random matchings; all nodes sample the same ones."""
 
@@ -60,27 +59,24 @@ class Topology(OpenSection):
 
     name: Annotated[str, Field(min_length=1), BeforeValidator(_spell_path)]
     """A name from `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
-    .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
-    only the first node of an edge sends to the second; and `decimal`, as in `data`.
-    The name `edges` defines a small graph inline:
-    `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of such edge lists. The name `auto` plans the
-    groups of `streaming` to fit the network, and has the options `graph`, `rates`, `latencies`, `preset` and `file`.
-    You can also give the .yaml file of such a plan. A random graph is the same at every seed; with the option
-    `seed: run`, it is sampled from each run's seed. Any graph has the options `bandwidth` and `latency`, for its edges:
-    one value for all, such as `100mbit`; the name of an edge attribute; or a mapping with `attribute`, its `unit`, and
-    a `default` for edges without it."""
+    .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the options `directed` and
+    `decimal`. `{name: edges, edges: [[0, 1], [1, 2]]}` defines a graph inline; `turns` takes a list of such edge lists.
+    `auto` plans the groups of `streaming` for the network, with the options `graph`, `rates`, `latencies`, `preset` and
+    `file`; a plan's .yaml file is a name too. A random graph is the same at every seed, unless you add `seed: run`.
+    Every graph has the options `bandwidth` and `latency`: one value for all edges, such as `100mbit`; the name of an
+    edge attribute; or a mapping with `attribute`, `unit` and `default`."""
     label: str | None = Field(None, min_length=1, max_length=60)
     """Name of the graph in tables and legends; by default `name`."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None
     """metropolis: 1/(1 + the larger degree of the two nodes). uniform: 1/(1 + degree), regular graphs only. given: the
-    edges' `weight`. column-stochastic: the sender's 1/(1 + degree), for push-sum. fastest: minimizes max(|l_2|, |l_n|),
-    the second largest eigenvalue magnitude, to within 1e-6, for up to 200 nodes and 1,000 edges. The default is the
-    `WEIGHTS` of a .py file, or else metropolis."""
+    edges' `weight`. column-stochastic: the sender's 1/(1 + degree), for push-sum. fastest: minimizes the second largest
+    eigenvalue magnitude, for up to 200 nodes and 1,000 edges. The default is the `WEIGHTS` of a .py file, or else
+    metropolis."""
     scaling: Literal["none", "lazy", "optimal"] | Annotated[float, Field(gt=0, le=2)] = "none"
     """Replaces the mixing matrix W by W_s = (1-s) I + s W. lazy: s = 1/2. optimal: the s with the fastest consensus, by
     the spectrum, that keeps the diagonal of W_s nonnegative."""
     schedule: Schedule = Static()
-    """Graph schedule: the edges used in each round. All nodes compute it identically, without communication."""
+    """Graph schedule: the edges used in each round."""
 
     @property
     def shown(self) -> tuple[str, dict[str, Any]]:

@@ -6,7 +6,7 @@ from decentral.config.section import Section
 
 
 class Matching(Section):
-    """Weight matching (Ainsworth et al. 2022): hidden units are aligned before models are averaged."""
+    """Aligns hidden units before models are averaged (Ainsworth et al. 2022)."""
 
     name: Literal["none", "evaluation", "mixing"]
     """evaluation: only for the averaged model that is evaluated and exported; training is unchanged. mixing: also

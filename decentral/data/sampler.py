@@ -17,7 +17,7 @@ from decentral.errors import ConfigError
 
 
 class OrderedBatchSampler(Sampler[list[int]]):
-    """Yields the indices of minibatches in a named order, as the `batch_sampler` of a `DataLoader`.
+    """A `batch_sampler` for a `DataLoader`, in a named order. Curricula take `batches`, `start` and `pacing`.
 
     Each loop over the sampler continues where the previous one stopped, up to the next multiple of `length`. There is
     no `set_epoch`.

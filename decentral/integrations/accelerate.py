@@ -52,8 +52,7 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
 
     Args:
         accelerator: an `Accelerator` that has not prepared a model yet.
-        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does, or hold shards if
-            the accelerator has an `fsdp_plugin`.
+        ranks_per_node: see `decentral.init`. A node's ranks hold shards if the accelerator has an `fsdp_plugin`.
         arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Raises:

@@ -29,7 +29,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     state next to the checkpoint, and `fabric.load` reads it. Run evaluation within `decentral.evaluate_averaged`.
 
     Args:
-        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does.
+        ranks_per_node: see `decentral.init`.
         arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Example:

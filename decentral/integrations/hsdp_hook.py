@@ -30,11 +30,11 @@ def register_hsdp_hook(model: nn.Module, topology: Any = "complete", bits: BitSe
     """Let the replicas of a model under HSDP average their gradients as `tree_hook` does. It needs torch 2.16.
 
     Call it on all ranks, after `fully_shard` with a mesh of the dimensions (replicate, shard). Each replica is one node
-    of the graph. FSDP's collectives within a replica stay as they are, and so does the rest of the script.
+    of the graph; FSDP's collectives within it do not change.
 
     Args:
         model: whose modules `fully_shard` has sharded. Those on a mesh without replicas are left alone.
-        topology: as for `TreeState`, with one node for each replica.
+        topology: as for `TreeState`.
         bits: as for `TreeState`.
 
     Returns:

@@ -43,15 +43,14 @@ _EVALUATING = "sanity_check", "validate", "test"
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     """A Lightning strategy that trains with `decentral.wrap` in place of DDP.
 
-    Launch the script as usual, for example with torchrun. The Trainer validates and saves the averaged model, and holds
-    that model when training ends. Each node also writes its own state next to a checkpoint, and the loggers receive
-    `decentral.stats`.
+    The Trainer validates and saves the averaged model, and holds that model when training ends. Each node also writes
+    its own state next to a checkpoint, and the loggers receive `decentral.stats`.
 
     With `survive`, which needs `tree-allreduce` here, no hook waits for all ranks: each validates on all samples, and
     `sync_dist` changes nothing.
 
     Args:
-        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does.
+        ranks_per_node: see `decentral.init`.
         arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Example:

@@ -26,7 +26,7 @@ def neighbors(
 ) -> Neighbors:
     """Connect this rank to its neighbors on a graph, to average or exchange arbitrary tensors.
 
-    This is a collective call: all ranks must make it, after `init`.
+    All ranks must call it, after `init`.
 
     Args:
         topology: the graph, in any form that `wrap` accepts. It may be directed or time-varying.

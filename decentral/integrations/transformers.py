@@ -50,8 +50,7 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
 
     Args:
         trainer: a `Trainer` that has not started training.
-        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does, or hold shards if
-            the Trainer's arguments set `fsdp`.
+        ranks_per_node: see `decentral.init`. A node's ranks hold shards if the Trainer's arguments set `fsdp`.
         arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Raises:

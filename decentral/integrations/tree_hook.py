@@ -46,8 +46,8 @@ class TreeState:
     All ranks must pass the same settings. They connect to each other during the first backward pass. After a
     few steps, rank 0 logs what the hook gains, and `decentral.stats(state)` has the numbers.
 
-    Gradients travel only along the edges of the graph. DDP's own collectives, which broadcast the initial model and the
-    buffers, do not follow the graph, so the hosts must still be able to reach each other.
+    Gradients travel only along the graph's edges, but DDP's broadcasts of the initial model and the buffers do not, so
+    all hosts must be able to reach each other.
 
     Args:
         topology: a connected undirected graph, in any form that `decentral.wrap` accepts. The spanning trees are chosen
@@ -283,10 +283,8 @@ def _find_world() -> "World | None":
 def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
     """A DDP communication hook that all-reduces quantized gradients along spanning trees of a graph.
 
-    Register it with `model.register_comm_hook(decentral.TreeState(graph), decentral.tree_hook)`; the rest of the DDP
-    script stays as it is. This is an all-reduce, not gossip: all ranks get a bitwise identical result, which is the
-    mean of all ranks' gradients plus a zero-mean quantization error. Below 1 bit, it is a low-rank part of that mean,
-    whose rest follows in later steps.
+    All ranks get a bitwise identical result: the mean of their gradients plus a zero-mean quantization error. Below 1
+    bit, it is a low-rank part of that mean, whose rest follows in later steps.
 
     Args:
         state: the `TreeState` with the graph and the number of bits.

@@ -70,8 +70,8 @@ def train(
     """Train on real processes of this machine, one per node, as `decentral train` does.
 
     Args:
-        experiment, out, resume, settings: see `simulate`. Define your own functions and classes in a module, since the
-            worker processes cannot import them from a notebook.
+        experiment, out, resume, settings: see `simulate`. Define your own functions and classes in a module, not a
+            notebook.
 
     Raises:
         DecentralError: bad input, or the run failed; the subclasses are the same as for `simulate`.

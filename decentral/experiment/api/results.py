@@ -54,8 +54,7 @@ NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "
 class RunResult:
     """The curves, graph and models of one run.
 
-    `decentral.simulate` and `decentral.train` return it. `decentral.RunResult(folder)` opens an earlier or interrupted
-    run.
+    `decentral.simulate` and `decentral.train` return it; the constructor opens an earlier or interrupted run.
 
     Attributes:
         folder: the run folder.
@@ -86,8 +85,8 @@ class RunResult:
         """The measured curves by name, such as `curves["accuracy"]`, as arrays of shape `(evaluations,)`.
 
         Per-node curves have the shape `(evaluations, nodes)`: `node_accuracy`, `node_test_loss`, `node_metric`,
-        `bytes_sent`, `notice_bytes`, `batch_sizes` and `samples`. The curve `loss` is the training loss. A value that
-        was not measured is NaN, and a curve that was never measured is omitted.
+        `bytes_sent`, `notice_bytes`, `batch_sizes` and `samples`. `loss` is the training loss. Unmeasured values are
+        NaN, and unmeasured curves are omitted.
         """
         curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
         curves["moved_units"] = np.array([row.moved_units for row in self.evaluations], dtype=float)
@@ -263,7 +262,7 @@ class RunResult:
 class ComparisonResult:
     """The table, curves and runs of a comparison.
 
-    `decentral.speedup` returns it; `decentral.ComparisonResult(folder)` opens the folder of an earlier comparison.
+    `decentral.speedup` returns it; the constructor opens an earlier comparison.
 
     Attributes:
         folder: the run folder.
@@ -292,8 +291,8 @@ class ComparisonResult:
     def to_pandas(self) -> Any:
         """Return the table as a pandas DataFrame: one row per method, with medians over the seeds.
 
-        Results are in base units such as seconds and bytes. `NAME_min` and `NAME_max` give the range over the seeds.
-        For a speed-up, `NAME_low` and `NAME_high` give the 95 % confidence interval instead, which requires six seeds.
+        Units are seconds and bytes. `NAME_min` and `NAME_max` give the range. Ratios have `NAME_low` and `NAME_high`
+        instead, a 95 % confidence interval that requires six seeds.
 
         Raises:
             ModuleNotFoundError: pandas is not installed.

@@ -23,8 +23,8 @@ from decentral.topology.drawing.picture import Picture
 class SweepResult:
     """The tables and plots of a sweep, or of several comparisons, with their seeds pooled.
 
-    `decentral.sweep` returns it. `decentral.SweepResult(folder)` opens an earlier sweep. Given several folders, it
-    combines the comparisons in them.
+    `decentral.sweep` returns it; the constructor opens an earlier sweep, or combines the comparisons in several
+    folders.
 
     Attributes:
         folder: the sweep's folder, or the common parent folder of the comparisons.
@@ -44,9 +44,7 @@ class SweepResult:
     def to_pandas(self) -> Any:
         """Return a pandas DataFrame with one row per method and combination of swept values.
 
-        Each result is the median over the seeds, in base units such as seconds and bytes. `NAME_min` and `NAME_max`
-        give its range. For a ratio, `NAME_low` and `NAME_high` give the 95 % confidence interval instead, which
-        requires six seeds.
+        Its results are medians over the seeds, with units, ranges and intervals as in `ComparisonResult.to_pandas`.
 
         Raises:
             ModuleNotFoundError: pandas is not installed.

@@ -54,9 +54,8 @@ def wrap(
 ) -> tuple[nn.Module, GossipOptimizer]:
     """Wrap a model and its optimizer for decentralized training, in place of `DistributedDataParallel`.
 
-    This is a collective call: all ranks must make it, after `init`. The training loop stays as it is. Each `step()` of
-    the returned optimizer runs one round of the algorithm, which communicates with other nodes and uses `optimizer` for
-    the local update.
+    All ranks must call it, after `init`. The training loop stays as it is: each `step()` of the returned optimizer
+    communicates with other nodes, and uses `optimizer` for the local update.
 
     The model is modified in place: its trained parameters become views of one flat vector, and keep their names. A
     model that is already wrapped is unwrapped first, unless the new optimizer trains different parameters.
@@ -79,8 +78,7 @@ def wrap(
         buffers: with `"auto"`, the averaged model has the mean of running statistics such as BatchNorm's, and all other
             buffers come from node 0. With `"local"`, each node keeps its own. With `"average"`, each node trains with
             its own, and the averaged model has the mean of all floating-point buffers.
-        synchronize: if `True`, broadcast node 0's parameters and buffers to all nodes first. If `False`, each node
-            starts from its own.
+        synchronize: whether all nodes start from node 0's parameters and buffers, instead of their own.
         seed: the seed of the algorithm's random number generators.
         samples: the number of training samples on this node, by which `fedavg` weights the models. Pass it on every
             rank or on none.
@@ -124,13 +122,12 @@ def wrap(
 def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
     """Stop the decentralized training of a model, and return it as an ordinary module.
 
-    This is a collective call: all ranks must make it. Afterwards you can change the model, for example by unfreezing
-    layers, and wrap it again with the same optimizer or a new one. The call frees the links, threads and memory that
-    `wrap` took.
+    All ranks must call it. It frees the links, threads and memory of `wrap`. You can then change the model, for example
+    by unfreezing layers, and wrap it again.
 
     Args:
         model: a model that `wrap` returned.
-        average: if `True`, every node gets the average of all nodes' models. If `False`, each node keeps its own model.
+        average: whether every node gets the average of all nodes' models, instead of keeping its own.
 
     Raises:
         ConfigError: if the model is not wrapped.
@@ -154,12 +151,10 @@ def evaluate_averaged(
 ) -> AbstractContextManager[nn.Module]:
     """Return a context manager in which a wrapped model holds the average of all nodes' models.
 
-    With gossip, each node trains its own replica, and the replicas differ. Use this context to evaluate and to save the
-    final model. All ranks must enter and exit it together. On exit, each node gets its own model back.
+    Use it to evaluate and to save, since the nodes' models differ. All ranks must enter and exit it together. On exit,
+    each node gets its own model back.
 
-    Parameters and running statistics are averaged, and other buffers are the first node's; see `buffers` of `wrap`.
-    With `survive`, the average covers the nodes that are training together. `stats` reports their number, and a log
-    line names any that are missing.
+    For buffers, see `wrap`. With `survive`, the average covers the nodes that are training together.
 
     Args:
         model: a model that `wrap` returned.
@@ -195,8 +190,8 @@ def _use_averages(
 def log_metrics(**values: Any) -> None:
     """Report metrics, such as `accuracy=0.9`, to `decentral compare`.
 
-    Call it on one rank, or on every rank if each has its own values. If `decentral compare` did not start the script,
-    the call only validates its arguments.
+    Call it on one rank, or on all if each has its own values. Outside `decentral compare`, it only validates its
+    arguments.
 
     Args:
         values: the metrics by name. Each is a number, or a tensor or array with one element.
@@ -215,9 +210,9 @@ def log_metrics(**values: Any) -> None:
 def finish_steps(*models: nn.Module) -> Joined:
     """Keep communicating until all ranks have finished their steps, like DDP's `join()` for uneven inputs.
 
-    Call it on every rank, after the last step and before evaluation, or put `with decentral.finish_steps(model):`
-    around the loop. Until all ranks have called it, this rank keeps averaging its models with its neighbors' and takes
-    no optimizer steps. Afterwards all ranks have the same step count, and training can continue.
+    Call it on every rank after the last step, or use it as a context around the loop. Until all ranks have called it,
+    this rank keeps averaging without optimizer steps. Afterwards all have the same step count, and training can
+    continue.
 
     Args:
         models: the wrapped models, in the order in which the loop steps them.
@@ -261,10 +256,9 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 
     The state differs between ranks. To be able to resume, save all three state dicts on every rank.
 
-    A rank may call this function without the other ranks. With an asynchronous method, the call then waits once, for a
-    few seconds, for the other ranks, and the state omits messages that are in flight. The exceptions are methods with
-    `max_delay` or a parameter server: all ranks must make the call together, unless they have just completed
-    `optimizer.steps`.
+    Call it after `step()` and before the next forward pass in training mode. A rank may call it alone; with an
+    asynchronous method, it then waits once for a few seconds, and the state omits messages in flight. With `max_delay`
+    or a parameter server, all ranks must call it together, unless they have just completed `optimizer.steps`.
 
     Args:
         optimizer: the optimizer that `wrap` returned.
@@ -303,7 +297,7 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
 def stats(optimizer: "Optimizer | nn.Module | TreeState") -> dict[str, int | float]:
     """Return a dict of this node's training and communication statistics.
 
-    The call is local and does not block, so any rank may make it at any time. All methods report these keys:
+    The call is local and does not block. All methods report these keys:
 
     - `steps`: the steps that this node has completed.
     - `bytes_sent`: the bytes that it has sent.
@@ -314,16 +308,15 @@ def stats(optimizer: "Optimizer | nn.Module | TreeState") -> dict[str, int | flo
     - `averaged_nodes`: the number of nodes in the latest `evaluate_averaged`; 0 before the first.
     - `neighbor_distance`: the Euclidean distance from this node's model to the weighted mean of its neighbors' models,
       as they were sent in the last exchange. Methods with public copies measure it between those copies. For a model of
-      more than 16,384 elements, it is estimated from a sample. It is -1 before the first exchange, and if the node
-      never sees its neighbors' models: with a parameter server, token methods, `relay-sgd`, `power-gossip` and `alone`.
+      more than 16,384 elements, it is estimated from a sample. It is -1 before the first exchange, and with a parameter
+      server, token methods, `relay-sgd`, `power-gossip` and `alone`.
 
     Some methods add keys:
 
-    - Token methods that end their rounds with position messages add `notice_bytes`, the size of those messages. It is
-      not included in `bytes_sent`.
+    - Token methods that send position messages add their size as `notice_bytes`, which is not part of `bytes_sent`.
     - Asynchronous `streaming` adds `pass_steps`, the recent sync interval in steps, and `limited_by_link`,
-      `limited_by_latency` and `limited_by_processor`. Of the last three, the one that names the bottleneck (bandwidth,
-      latency or CPU) has the value 1. None of them is 1 if the interval is as short as the method allows.
+      `limited_by_latency` and `limited_by_processor`. Of these three, the bottleneck has the value 1, unless the
+      interval is as short as the method allows.
     - Streams that adapt to their links also add `streams`, the node's number of streams, and these values of its
       slowest stream: `bits`, `offer_bits` (bits per element sent to a fragment's owner), `fragment` (elements per
       message), `window` (messages in flight), `pass_s` (seconds per sync) and `round_trip_s`.

@@ -45,9 +45,9 @@ def init(
 ) -> None:
     """Connect this process to the other ranks of the job, like `torch.distributed.init_process_group`.
 
-    Call it once on every rank, before `wrap`. It reads the rank and the world size from the launcher, such as torchrun,
-    mpirun or srun. Without a launcher, the process runs as the only rank. It also creates torch.distributed's default
-    process group over all ranks, unless the script already has one. On NVIDIA's GPUs, call it before NCCL connects.
+    Call it once on every rank, before `wrap`, and on NVIDIA's GPUs before NCCL connects. It reads the rank and the
+    world size from the launcher; without one, the process is the only rank. It also creates torch.distributed's default
+    process group, unless the script has one.
 
     Args:
         transport: the name of a transport, or a mapping with the keys of an experiment's `transport` section, such as
@@ -146,8 +146,7 @@ def survives() -> bool:
 def rank() -> int:
     """Return the index of this process's node, from 0 to `size() - 1`.
 
-    With one rank per node, the default, this is the global rank. With `ranks_per_node`, all ranks of a node get the
-    same index.
+    With one rank per node, the default, this is the global rank.
 
     Example:
         >>> decentral.rank()
@@ -159,8 +158,7 @@ def rank() -> int:
 def local_rank() -> int:
     """Return the index of this process on its host, starting at 0.
 
-    Use it to select a GPU: `torch.cuda.set_device(decentral.local_rank())`. If the launcher does not provide a local
-    rank, the ranks that share a host name and see the same GPUs are numbered in order.
+    Use it to select a GPU. It also works if the launcher provides no local rank.
 
     Example:
         >>> decentral.local_rank()
@@ -183,9 +181,9 @@ def size() -> int:
 def should_save() -> bool:
     """Return `True` on the one rank of the job that should save the model and print results.
 
-    Use it in place of `rank == 0`. Normally it selects node 0. With `survive`, it selects the first node that took part
-    in the latest average or step, so a job still saves after its first host has failed. It returns `False` on a node
-    that was evicted from that average or step, and on the minority side of a network partition.
+    Use it in place of `rank == 0`. With `survive`, it selects the first node that took part in the latest average or
+    step, so a job still saves after its first host has failed. It is `False` on the minority side of a network
+    partition.
 
     Example:
         >>> with decentral.evaluate_averaged(model):
@@ -198,8 +196,8 @@ def should_save() -> bool:
 def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
     """Return a `DeviceMesh` of this node's ranks, to pass to `fully_shard`.
 
-    All ranks of the node must call this function together. The mesh's process groups never wait for another node, so it
-    also works with `survive`, in a restarted script.
+    All ranks of the node must call this function together. It never waits for another node, so it also works with
+    `survive`.
 
     Args:
         device_type: the mesh's device type, such as `"cuda"` or `"cpu"`. Default: the host's accelerator, if it has

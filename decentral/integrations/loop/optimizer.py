@@ -86,12 +86,11 @@ class GossipOptimizer(Optimizer):
     ) -> Iterator[int]:
         """Iterate over the job's steps, in place of `range(steps)`, for a number of steps or seconds.
 
-        The loop yields the job's step number whenever this node should compute a gradient. With most methods, it equals
-        `range(steps)`. With token methods, a node runs one iteration per visit of a token. With asynchronous methods,
-        the job's step is the mean over the nodes: a fast rank runs more iterations, and all ranks finish together.
+        The loop yields the job's step number whenever this node should compute a gradient: with token methods, once per
+        visit of a token. With asynchronous methods, that number is the mean over the nodes, so a fast rank runs more
+        iterations, and all finish together.
 
-        Call `step()` once per iteration. If an iteration skips it, for example after a bad minibatch, the node still
-        communicates in that step, but contributes no gradient.
+        Call `step()` once per iteration. If you skip it, the node still communicates, but contributes no gradient.
 
         Consecutive loops continue the count: a second `steps(100)` yields 100 to 199. After
         `decentral.load_state_dict`, a script's only loop takes its remaining steps. A script with one loop per epoch
@@ -162,8 +161,8 @@ class GossipOptimizer(Optimizer):
         batches, and live nodes take over the batches of failed nodes. Any other loader holds this node's own data, and
         is read once. Call `step()` after each batch, or after several.
 
-        The position in the data is saved in `decentral.state_dict`, and is also restored when a restarted script
-        rejoins. Completed batches and epochs are skipped, so a script can resume at its saved epoch or at epoch 0.
+        `decentral.state_dict` saves the position in the data, and a rejoining script recovers it. Completed batches and
+        epochs are skipped, so a script can resume at its saved epoch or at epoch 0.
 
         Args:
             loader: a `DataLoader` or another iterable. `set_epoch` is called on the loader, its sampler or its data
@@ -189,8 +188,8 @@ class GossipOptimizer(Optimizer):
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Return an endless iterator over this rank's batches, epoch after epoch, for use in a loop of `steps`.
 
-        It yields the same batches as `epoch`, and saves its position in the same way. However, no node waits at the end
-        of an epoch. If each node has its own data, fast nodes therefore run more epochs than slow ones.
+        It works like `epoch`, but no node waits at the end of an epoch. With their own data, fast nodes therefore run
+        more epochs.
 
         Raises:
             ConfigError: if the loader can be read only once.

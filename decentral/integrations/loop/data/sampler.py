@@ -15,8 +15,8 @@ from decentral.integrations.loop import job
 class EpochSampler(Sampler[list[int]]):
     """A batch sampler that gives each sample to one rank per epoch, whatever the number and speed of the nodes.
 
-    All nodes compute the same shuffle. Each node works through its own part, and then takes over batches from slow and
-    absent nodes. If a node fails, the few batches that it had claimed are skipped, or are used twice if it rejoins.
+    Each node works through its part of a common shuffle, and then takes over batches from slow and absent nodes. If a
+    node fails, the few batches that it had claimed are skipped, or are used twice if it rejoins.
 
     Pass the sampler to a `DataLoader` as `batch_sampler`, and iterate with `optimizer.epoch` or `optimizer.batches`.
     Its length is the number of steps per epoch with the nodes that started the job.
@@ -24,9 +24,9 @@ class EpochSampler(Sampler[list[int]]):
     Args:
         data: the data set, which must be the same on all ranks; or a sampler that yields the same order on all ranks in
             each epoch.
-        batch_size: the number of samples per batch of one rank. It must be the same on all ranks.
+        batch_size: samples per batch of one rank; the same on all ranks.
         shuffle: if `True`, reshuffle the data set in every epoch.
-        seed: the seed of the shuffles. It must be the same on all ranks.
+        seed: the seed of the shuffles; the same on all ranks.
         drop_last: if `True`, drop the last batch if it is incomplete.
 
     Raises:
