@@ -22,6 +22,7 @@ topology: ring
 - `topology: ring` is short for `topology: {name: ring}`, and likewise for other sections.
 - `-s optimizer.lr=0.05` overrides one key on the command line.
 - The format is YAML 1.2, without anchors and tags: `no` is text, and `1e-3` a number. Unknown keys are errors.
+- The file is read as UTF-8 or UTF-16, or else, with a notice, in the Windows code page.
 - Paths are relative to the folder of the experiment file; graph files are also found in the current folder.
 """
 

@@ -34,7 +34,7 @@ from decentral.config.reference import build_reference
 section = to_section({"name": "top-k", "k": 24, "values": {"name": "random-sign", "block": 8}})
 assert pickle.loads(pickle.dumps(section)) == section == to_section(section.model_dump())
 assert build_compressor(section, Space(100, torch.float32)).values.message_bytes == 3 * 4 + 3
-assert "| `64` | Elements that share a scale. |" in build_reference()
+    assert "- `block=64` (integer 1..65,536): Elements that share a scale." in build_reference()
 algorithm = {"name": "dqsgd", "compression": {"name": "random-sign", "block": 4}}
 decentral.simulate({"nodes": 2, "rounds": 2, "data": "digits", "model": "linear", "algorithm": algorithm}, out="run")
 """

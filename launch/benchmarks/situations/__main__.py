@@ -15,7 +15,7 @@ from pathlib import Path
 from launch.benchmarks.situations.cells import SITUATIONS, Cell, find_missing, keep, read_cells, select
 from launch.benchmarks.situations.lab import IN_LAB, confirm
 from launch.benchmarks.situations.runs import compare, compare_again, repeat
-from launch.benchmarks.situations.table import METHODS, build_summary, build_table, draw
+from launch.benchmarks.situations.table import METHODS, build_table, draw
 
 
 def measure(situations: list[str], methods: list[str], runs: Path, jobs: int) -> None:
@@ -74,7 +74,7 @@ def main() -> int:
         measure(asked.situations, asked.methods, asked.runs, asked.jobs)
     cells = read_cells()
     draw(cells)
-    print("\n".join([*build_summary(cells), "", *build_table(cells)]))
+    print("\n".join(build_table(cells)))
     return 0
 
 

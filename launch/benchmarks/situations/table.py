@@ -1,4 +1,4 @@
-"""The tables and the plot of the situations: a summary for the README, and all methods for the page of results.
+"""The table and the plot of the situations, for their page of results.
 
 The baselines of the table are:
 
@@ -37,24 +37,6 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
-BY_HAND = ("two levels", "slow nodes left out")
-"""Rivals that are our own method, with groups that were chosen by hand."""
-IN_README = {
-    "slow_links": "ratio far above 60",
-    "two_sites": "two data centers, many slow links between them",
-}
-
-
-def build_summary(cells: list[Cell]) -> list[str]:
-    """Return the beginnings of the README's rows, which compare `streaming` with the best centralized method."""
-    rows = []
-    for situation, network in IN_README.items():
-        row = select(cells, situation)
-        best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
-        ratio = _compare(row[OURS], best)
-        gain = "a tie with" if OUTCOMES[ratio.finding] == "tie" else f"{ratio.median:.1f}x over"
-        rows.append(f"| {network} | `streaming` | [{gain} {best['method']}")
-    return rows
 
 
 def build_table(cells: list[Cell]) -> list[str]:

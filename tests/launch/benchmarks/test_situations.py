@@ -9,16 +9,14 @@ import yaml
 from launch.benchmarks.situations import cells, runs
 from launch.benchmarks.situations.__main__ import check
 from launch.benchmarks.situations.cells import ROOT, SITUATIONS, find_missing, keep, load_situation, read_cells, select
-from launch.benchmarks.situations.table import build_summary, build_table
+from launch.benchmarks.situations.table import build_table
 
 needs_fashion_mnist = pytest.mark.skipif(
     not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist"
 )
 
 
-def test_the_pages_have_the_tables_of_the_kept_cells() -> None:
-    for row in build_summary(read_cells()):
-        assert row in (ROOT / "README.md").read_text()
+def test_the_page_has_the_table_of_the_kept_cells() -> None:
     assert "\n".join(build_table(read_cells())) in (ROOT / "docs" / "results" / "situations.md").read_text()
 
 

@@ -22,7 +22,8 @@ from decentral.interface.resets import ResetPhase
 from decentral.interface.weight_sample import WeightSample
 
 SAMPLED_NUMBERS = 1024
-"""How many numbers of each parameter are watched, at most."""
+"""How many numbers of each parameter are watched, at most. The sample misses a write to a random hundredth of a
+parameter once in 30,000 times, and to a thousandth once in three."""
 LEAST_STEPS = 0.5
 """A reset moves some number by more than this many mean steps of its parameter."""
 LEAST_GROWTH = 4

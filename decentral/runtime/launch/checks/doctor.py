@@ -107,6 +107,7 @@ def torch_finding(answer: ProbeResult) -> Finding:
 
     def describe(facts: dict[str, Any]) -> str:
         cuda = f"CUDA {facts['cuda']}" if facts["cuda"] else "no CUDA"
+        cuda += f" (driver: {facts['driver']})" if facts["driver"] else ""
         nccl = f"NCCL {facts['nccl']}" if facts["nccl"] else "no NCCL"
         return f"{facts['version']}, {cuda}, {nccl}, GPUs: {', '.join(facts['gpus']) or 'none'}"
 

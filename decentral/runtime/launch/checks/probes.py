@@ -3,6 +3,7 @@
 A broken library may hang or crash its process, so the caller waits for a limited time and reads one line of JSON.
 """
 
+import ctypes
 import json
 import sys
 from collections.abc import Callable
@@ -17,7 +18,7 @@ Facts = dict[str, Any]
 
 
 def torch_probe() -> Facts:
-    """Return torch's version, its GPUs, and the versions of CUDA and NCCL."""
+    """Return torch's version, its GPUs, and the versions of its CUDA, of the driver's, and of NCCL."""
     import torch
 
     cuda = torch.cuda.is_available()
@@ -25,9 +26,17 @@ def torch_probe() -> Facts:
     return {
         "version": torch.__version__,
         "cuda": torch.version.cuda,
+        "driver": _read_driver_version() if cuda and torch.version.cuda else None,
         "gpus": [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())] if cuda else [],
         "nccl": ".".join(map(str, nccl.version())) if torch.distributed.is_nccl_available() else None,
     }
+
+
+def _read_driver_version() -> str:
+    """Return the newest version of CUDA that the GPUs' driver supports."""
+    version = ctypes.c_int()
+    ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+    return f"{version.value // 1000}.{version.value % 1000 // 10}"
 
 
 def triton_probe() -> Facts:

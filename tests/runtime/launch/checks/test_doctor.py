@@ -97,9 +97,9 @@ def test_a_torch_that_does_not_import_is_fatal() -> None:
     found = torch_finding(ProbeResult(error="ImportError: libcudart.so.12"))
     assert (found.verdict, found.is_fatal) == ("broken", True)
     gpu = torch_finding(
-        ProbeResult('{"version": "2.13.0", "cuda": "12.9", "nccl": "2.28.3", "gpus": ["H100", "H100"]}')
+        ProbeResult('{"version": "2.13.0", "cuda": "12.9", "driver": "12.2", "nccl": "2.28.3", "gpus": ["A2", "A2"]}')
     )
-    assert (gpu.is_fatal, gpu.text) == (False, "2.13.0, CUDA 12.9, NCCL 2.28.3, GPUs: H100, H100")
+    assert (gpu.is_fatal, gpu.text) == (False, "2.13.0, CUDA 12.9 (driver: 12.2), NCCL 2.28.3, GPUs: A2, A2")
 
 
 @for_each_row(("out", "verdict"), [(CUDA_AND_ULFM, "ok"), (NEITHER, "missing"), ("", "missing")])
