@@ -17,16 +17,19 @@ if TYPE_CHECKING:
 
 
 def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
-    """Check an experiment: the file, the data, the graphs, the model and every method."""
+    """Check an experiment: the file, the data, the graphs, the model, every method, and the settings of a sweep."""
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.data.encoding import ColumnNotice
+        from decentral.experiment.sweep.cells import list_cells
         from decentral.runtime.planning.consensus_step import ConsensusSteps
 
     messages: list[str] = []
     steps = ConsensusSteps(log=messages.append)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
+    if experiment.sweep:
+        messages.append(f"the settings of the sweep's {len(list_cells(loaded))} cells are valid")
     with loaded.document.locate_errors(), warnings.catch_warnings():
         warnings.simplefilter("ignore", ColumnNotice)  # part of the result below
         prepared = _prepare_methods(experiment, steps)

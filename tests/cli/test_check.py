@@ -140,6 +140,12 @@ def test_a_file_of_the_users_own_by_its_plain_name(
     assert line in decentral("check", str(small), "-s", override).line
 
 
+def test_the_cells_of_a_sweep_are_checked(decentral: Command, small: Path) -> None:
+    assert "2 cells are valid" in decentral("check", str(small), "-s", "sweep={rounds: [1, 2]}").out
+    result = decentral("check", str(small), "-s", "sweep={roundz: [1, 2]}")
+    assert (result.code, "did you mean 'rounds'" in result.line) == (2, True)
+
+
 def test_a_graphml_file_with_an_entity_bomb(decentral: Command, small: Path) -> None:
     (small.parent / "bomb.graphml").write_text(ENTITY_BOMB)
     result = decentral("check", str(small), "-s", "topology=bomb.graphml")

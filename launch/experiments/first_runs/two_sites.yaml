@@ -35,7 +35,7 @@ compare:
   - label: QG-DSGDm (momentum)
     algorithm: {name: qg-dsgdm, every: 48, overlap: 32, compression: bf16}
     optimizer: {name: sgd, lr: 0.03, momentum: 0.5, schedule: linear}
-  - label: SA-SRRW (token)                    # the default decay of the learning rate is too fast for so short a run
+  - label: SA-SRRW (token)                    # the paper's decay of the learning rate is too fast for so short a run
     algorithm: {name: sa-srrw, decay: 0, every: 60, compression: bf16}
     optimizer: {name: sgd, lr: 0.045, schedule: linear}
 baselines:

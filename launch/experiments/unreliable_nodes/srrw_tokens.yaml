@@ -2,7 +2,7 @@
 #   decentral speedup srrw_tokens --simulated
 # Each node has one digit or two. alpha goes from 0, which is a plain random walk, to 20. A plain walk lingers on one
 # side of the ring, and forgets the other digits; a self-repellent one goes around. The step size is constant, since
-# the default decay is too fast here. The report also shows how alpha affects scalars that walk the graph,
+# the paper's decay is too fast here. The report also shows how alpha affects scalars that walk the graph,
 # compared with theory.
 nodes: 34
 rounds: 2                                     # 480 visits
