@@ -62,8 +62,8 @@ class TreeState:
         process_group: the process group of the `DistributedDataParallel` model. Default: torch's default group.
 
     Raises:
-        ConfigError: if an argument is invalid, or `decentral.init` was given `survive`. If no process group exists
-            yet, the first backward pass raises it instead.
+        ConfigError: if an argument is invalid, or `decentral.init` was given `survive` or `emulate`. If no process
+            group exists yet, the first backward pass raises it instead.
 
     Example:
         >>> state = decentral.TreeState("ring", bits=2)
@@ -218,6 +218,11 @@ class TreeState:
         if world is not None and world.transport.survive:
             raise ConfigError(
                 "found a TreeState in a job with `survive`, but DDP and its hook need every rank; remove `survive`, or "
+                'replace DDP by decentral.wrap(model, optimizer, algorithm="tree-allreduce")'
+            )
+        if world is not None and world.transport.emulate is not None:
+            raise ConfigError(
+                "found a TreeState in a job with `emulate`, which cannot slow DDP and its hook; remove `emulate`, or "
                 'replace DDP by decentral.wrap(model, optimizer, algorithm="tree-allreduce")'
             )
         if self._needs_group and self.process_group is None:

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+import decentral
+from decentral.experiment.benchmarks.cluster import TREE_HOOK, select_rows
 from tests.cli.commands import finished
 from tests.cli.conftest import Result
 
@@ -63,6 +65,12 @@ def test_streams_of_a_large_model_are_measured_beside_a_plain_loop_and_ddp(tmp_p
 
 
 TINY_CLUSTER = ("bench", "cluster", "-s", "nodes=2", "--parameters", "2e4", "--step-s", "0", "--steps", "2")
+
+
+@pytest.mark.parametrize("network", [None, "10mbit"])
+def test_the_hook_is_a_row_unless_links_are_emulated(network: str | None) -> None:
+    experiment = decentral.load("bench_cluster", transport={"emulate": network}).experiment
+    assert (TREE_HOOK in select_rows(experiment, ())) == (network is None)
 
 
 def test_chosen_rows_have_their_shares_of_a_plain_loop(tmp_path: Path) -> None:

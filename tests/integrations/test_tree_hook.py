@@ -69,11 +69,12 @@ def test_the_hook_needs_a_tree_state() -> None:
         decentral.tree_hook(None, None)
 
 
-def test_a_job_that_is_to_survive_is_refused_at_once() -> None:
-    decentral.init({"survive": True})
+@pytest.mark.parametrize(("key", "value"), [("survive", True), ("emulate", "10mbit")])
+def test_a_job_whose_transport_the_hook_would_ignore_is_refused_at_once(key: str, value: object) -> None:
+    decentral.init({key: value})
     try:
         with pytest.raises(
-            ConfigError, match=r'^found a TreeState in a job with `survive`.*algorithm="tree-allreduce"\)$'
+            ConfigError, match=rf'^found a TreeState in a job with `{key}`.*algorithm="tree-allreduce"\)$'
         ):
             decentral.TreeState()
     finally:

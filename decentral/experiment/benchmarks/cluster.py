@@ -123,10 +123,12 @@ def select_rows(experiment: Experiment, only: Collection[str]) -> list[str]:
     Raises:
         ConfigError: a name in `only` is not the name of a row.
     """
-    names = [PLAIN, *(method.label for method in resolve_methods(experiment)), TREE_HOOK]
-    # Its one-peer graph needs a power of two.
-    if find_spec("decent_dp") is not None and experiment.nodes > 1 and experiment.nodes.bit_count() == 1:
-        names.append(DECENT_DP)
+    names = [PLAIN, *(method.label for method in resolve_methods(experiment))]
+    if experiment.transport.emulate is None:  # these two send over torch's own groups, which are not slowed
+        names.append(TREE_HOOK)
+        # Its one-peer graph needs a power of two.
+        if find_spec("decent_dp") is not None and experiment.nodes > 1 and experiment.nodes.bit_count() == 1:
+            names.append(DECENT_DP)
     check_only(only, names)
     return [name for name in names if not only or name in (PLAIN, *only)]
 
