@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def predict_passes(
     request: PredictionRequest, prepared: "Sequence[PreparedRun]", steps: dict[str, Any] | None
 ) -> dict[str, Any] | None:
-    """Return the prediction as a document; None if no method has free-running streams.
+    """Return the prediction as a document; None if no method has asynchronous streams.
 
     Args:
         steps: what `predict_steps` has returned, which has the time of a step if the request has none.

@@ -92,7 +92,7 @@ MIXERS: dict[str, str] = {
     "pairwise": "decentral.algorithms.mixers.pairwise:Pairwise",
     "newest-value": "decentral.algorithms.mixers.newest_value:NewestValue",
     "scheduled-streams": "decentral.algorithms.streaming.scheduled:ScheduledStreams",
-    "streams": "decentral.algorithms.streaming.free_running:Streams",
+    "streams": "decentral.algorithms.streaming.asynchronous:Streams",
 }
 """What the option `mixer` of a method may name; no mixer has the name of a method."""
 

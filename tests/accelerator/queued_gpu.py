@@ -1,4 +1,4 @@
-"""A stand-in for the timing of a GPU under free-running streams: events are reached only after its queue of work.
+"""A stand-in for the timing of a GPU under asynchronous streams: events are reached only after its queue of work.
 
 Tensors are in main memory, and operations take effect at once. `streams.py` checks their order instead.
 """

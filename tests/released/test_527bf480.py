@@ -26,7 +26,7 @@ def assert_trained_on(folder: Path) -> None:
     after = RunResult(folder)
     assert (folder / "checkpoints" / "round-00000040" / "manifest.json").is_file()
     assert after.curves["test_loss"][:3].tolist() == before.curves["test_loss"][:3].tolist()
-    if "streaming" not in folder.name:  # free-running streams depend on defaults that may improve
+    if "streaming" not in folder.name:  # asynchronous streams depend on defaults that may improve
         torch.testing.assert_close(after.model(1).state_dict(), before.model(1).state_dict(), rtol=0, atol=5e-3)
 
 

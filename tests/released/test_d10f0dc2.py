@@ -39,7 +39,7 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
     after = RunResult(name).curves
     assert after["round"][-1] == 40
     assert after["test_loss"][:3].tolist() == before["test_loss"][:3].tolist()
-    if "streaming" in name:  # free-running streams depend on defaults that may improve
+    if "streaming" in name:  # asynchronous streams depend on defaults that may improve
         assert after["test_loss"][-1] < 1.05 * before["test_loss"][-1]
     else:
         assert after["test_loss"][-1] == pytest.approx(before["test_loss"][-1], rel=5e-3)

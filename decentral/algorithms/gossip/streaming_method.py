@@ -8,7 +8,7 @@ from pydantic import Discriminator, Field, Tag, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.streaming.free_running import PacingOptions, Streams
+from decentral.algorithms.streaming.asynchronous import PacingOptions, Streams
 from decentral.algorithms.streaming.pass_schedule import PassSchedule
 from decentral.algorithms.streaming.scheduled import FragmentSchedule, ScheduledStreams
 from decentral.algorithms.streaming.stream_options import StreamOptions
@@ -59,7 +59,7 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     `EpochSampler` or an IID partition."""
 
     def build_mixer(self, **options: Any) -> Mixer:
-        """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
+        """Build asynchronous streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
         if self.schedule is None:
             return self.build_part(self.mixer_class, **options)
         for option in ("window", "budget", "max_slowdown"):

@@ -117,7 +117,7 @@ class Mixer(ABC):
         return 0
 
     def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
-        """Return what `decentral explain` predicts of a node's free-running streams; None for other mixers."""
+        """Return what `decentral explain` predicts of a node's asynchronous streams; None for other mixers."""
         return None
 
     def read_statistics(self, state: Any, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002

@@ -1,4 +1,4 @@
-"""How an owner fits a free-running stream to its links under `bits: auto`: the bits, the window, and the bundles.
+"""How an owner fits an asynchronous stream to its links under `bits: auto`: the bits, the window, and the bundles.
 
 The owner counts its exchanges for a period of about eight steps, and so finds how many steps a pass over the model
 takes. It halves the bits while a pass takes too long. It doubles them if the link has room for that, or if the limit is

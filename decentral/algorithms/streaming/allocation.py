@@ -1,4 +1,4 @@
-"""Allocates main memory for the shadow, the snapshots and the messages of free-running streams.
+"""Allocates main memory for the shadow, the snapshots and the messages of asynchronous streams.
 
 The shadow (`shadow.py`) is the copy of the model that exchanges read, and a snapshot is a fresh copy of one fragment.
 Vectors that last come from `create_zeros` or `copy_to_host`. Those that each exchange needs come from a `VectorPool`.

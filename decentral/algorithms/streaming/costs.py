@@ -1,4 +1,4 @@
-"""The processor time and the memory that free-running streams take, as functions of the model's size.
+"""The processor time and the memory that asynchronous streams take, as functions of the model's size.
 
 The streams limit their memory by `count_room`. Virtual time and `decentral explain` estimate time by `compute_pass_s`.
 `decentral bench large` measures both.

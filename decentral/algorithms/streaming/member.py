@@ -1,4 +1,4 @@
-"""A member's side of an exchange of free-running streams: it answers the owner's request, and applies the reply.
+"""A member's side of an exchange of asynchronous streams: it answers the owner's request, and applies the reply.
 
 `StreamResponder` calls these functions, in whichever thread holds the driver's lock. They never touch the model.
 

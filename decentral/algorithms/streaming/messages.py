@@ -1,4 +1,4 @@
-"""The format of the messages of free-running streams.
+"""The format of the messages of asynchronous streams.
 
 A packet is a head of fixed size, and in offers and replies also the encoded numbers of a fragment. A message carries
 one packet, or under `bits: auto` a bundle of two or four. Its payload is a tensor with the heads, followed by a tensor

@@ -1,4 +1,4 @@
-"""Converts a loaded state of free-running streams for this run, at the beginning of a segment.
+"""Converts a loaded state of asynchronous streams for this run, at the beginning of a segment.
 
 A checkpoint of an earlier release may have its vectors on a GPU, or may cut the model into other fragments.
 """

@@ -1,4 +1,4 @@
-"""Everything that free-running streams do with the model `x: (d,)`: build its shadow, add changes, take snapshots.
+"""Everything that asynchronous streams do with the model `x: (d,)`: build its shadow, add changes, take snapshots.
 
 The *shadow* is the copy of the model that other threads read (`shadow.py`). A *snapshot* is a fresh copy of one
 fragment in it. A *pending change* is what a finished exchange has yet to add to a fragment of the model.

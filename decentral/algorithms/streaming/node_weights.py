@@ -1,4 +1,4 @@
-"""The weights of the members in an exchange of free-running streams, by which all nodes count equally.
+"""The weights of the members in an exchange of asynchronous streams, by which all nodes count equally.
 
 A plain mean preserves the sum of the models, to which every step adds alike. So a node that is s times faster has s
 times the influence, and on non-IID data the model ends near that node's optimum. With t_i the duration of node i's

@@ -1,4 +1,4 @@
-"""The owner's side of an exchange of free-running streams: it asks for a fragment, and replies with the mean.
+"""The owner's side of an exchange of asynchronous streams: it asks for a fragment, and replies with the mean.
 
 An exchange that a node owns is called a poll. `begin_polls` sends the requests, `handle_answer` collects the answers,
 and `end_poll` averages. `StreamResponder` calls them, in whichever thread holds the driver's lock.

@@ -1,4 +1,4 @@
-"""Tracks how fast a node and its neighbors step. Free-running streams ask it who is late, and what is out of date.
+"""Tracks how fast a node and its neighbors step. Asynchronous streams ask it who is late, and what is out of date.
 
 Limits are counted in steps of the fastest node nearby, so that no option depends on the model or on the network.
 

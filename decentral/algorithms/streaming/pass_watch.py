@@ -1,6 +1,6 @@
 """Measures how many steps a pass over the model takes, finds what limits it, and warns if that is the processor.
 
-In a pass, free-running streams exchange every fragment once. `decentral.stats` shows the result.
+In a pass, asynchronous streams exchange every fragment once. `decentral.stats` shows the result.
 """
 
 import warnings

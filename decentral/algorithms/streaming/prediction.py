@@ -1,4 +1,4 @@
-"""Predicts for `decentral explain` how many steps a pass of free-running streams takes, and how much memory.
+"""Predicts for `decentral explain` how many steps a pass of asynchronous streams takes, and how much memory.
 
 In an exchange, a stream averages one fragment. A pass is one exchange of every fragment of the model.
 """

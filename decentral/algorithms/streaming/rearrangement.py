@@ -1,4 +1,4 @@
-"""Opens and closes pairs, which are streams of two nodes, while the other free-running streams run on.
+"""Opens and closes pairs, which are streams of two nodes, while the other asynchronous streams run on.
 
 Each end decides by what it knows. Until both know of a pair, its requests are declined. A pair exists on:
 

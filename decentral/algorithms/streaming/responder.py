@@ -1,4 +1,4 @@
-"""The entry points of free-running streams: what a node does after a step, for a message, and at a deadline.
+"""The entry points of asynchronous streams: what a node does after a step, for a message, and at a deadline.
 
 The driver calls `settle` in the node's own thread, and `respond` in the thread that has read a message or keeps the
 time. It makes one call at a time, and sends the messages that the call returns.
@@ -46,7 +46,7 @@ class Moment(Enum):
 
 @dataclass(slots=True)
 class StreamResponder:
-    """The `Responder` of free-running streams. The mixer builds a new one for each call of `settle`.
+    """The `Responder` of asynchronous streams. The mixer builds a new one for each call of `settle`.
 
     What must last is kept in `node.state`. `Responder` describes the attributes that are not listed here.
 

@@ -1,4 +1,4 @@
-"""The shadow: what the threads of free-running streams read in place of the model, in main memory.
+"""The shadow: what the threads of asynchronous streams read in place of the model, in main memory.
 
 At the end of a step, the node's own thread adds the pending changes to the model, and copies the fragments that are due
 into the shadow. Such a copy is a snapshot, and an exchange takes it. To save memory, the same vector then holds the

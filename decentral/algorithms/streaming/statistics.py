@@ -1,4 +1,4 @@
-"""What `decentral.stats` shows of free-running streams."""
+"""What `decentral.stats` shows of asynchronous streams."""
 
 from math import inf
 

@@ -72,7 +72,7 @@ class StreamMixer(StreamOptions, Mixer):
     grows_momentum: Internal[bool] = False
     """Whether a fragment's k-th outer step has a momentum of at most k / (k + 3). Meant for `outer_lr` = 1."""
     max_slowdown: Internal[int] = 1
-    """The slowdown up to which free-running nodes count equally (`node_weights.py`); 1 for plain means."""
+    """The slowdown up to which asynchronous nodes count equally (`node_weights.py`); 1 for plain means."""
     spares: Internal[tuple[tuple[int, int], ...] | None] = field(default=None, repr=False)
     """Links that no stream uses while all nodes live. None unless the streams come from a plan of `topology: auto`;
     only then may members leave a group during the run."""
@@ -135,7 +135,7 @@ class StreamMixer(StreamOptions, Mixer):
         return self._phases.get(stream, stream * 0.618 % 1)
 
     def count_fragments(self, size: int) -> int:
-        """Return the number of fragments that free-running streams aim at, for a model of `size` numbers.
+        """Return the number of fragments that asynchronous streams aim at, for a model of `size` numbers.
 
         All streams use the same fragments, so the largest group decides for all. `split_model` may give fewer, since it
         rounds their length up.

@@ -127,7 +127,7 @@ def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
 def predict_pass(
     prepared: PreparedRun, parameters: int, step_s: float, rate_bit_s: float, latency_s: float
 ) -> PassPrediction | None:
-    """Predict how long free-running streams take for a pass over the model; None if the method has no such streams.
+    """Predict how long asynchronous streams take for a pass over the model; None if the method has no such streams.
 
     Of the nodes with the most neighbors, the result is for the node whose passes take the most steps.
     """

@@ -117,7 +117,7 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
 
 
 def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
-    from decentral.algorithms.streaming.free_running import PacingOptions
+    from decentral.algorithms.streaming.asynchronous import PacingOptions
 
     shipped = [section for section in _list_algorithms(experiment, compared) if isinstance(section, MethodSection)]
     if not any(section.is_asynchronous and issubclass(section.mixing_class, PacingOptions) for section in shipped):

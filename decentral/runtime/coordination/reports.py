@@ -69,7 +69,7 @@ class Report:
     lasting_wait: float | None = None  # the same in the last window of `waiting.py`, and by the device's clock
     neighbors: list[int] = field(default_factory=list)  # the nodes with which this node is linked now
     lost_neighbors: list[int] = field(default_factory=list)
-    pass_steps: float | None = None  # steps that free-running streams take for a pass over the model
+    pass_steps: float | None = None  # steps that asynchronous streams take for a pass over the model
     pass_limit: str | None = None  # what keeps those passes from being faster
     # The keys of these two are the quantities that `spike_guard` measures, "step" and "gradient".
     usual: dict[str, float] = field(default_factory=dict)  # the largest change that is ordinary for this node

@@ -67,7 +67,7 @@ class Alone(Centralized):
         return 1.0
 
 
-class FreeRunning(Contender):
+class Asynchronous(Contender):
     """A method without rounds, which trains for the time of its steps. What it learns depends on the line."""
 
     def measure_loss(self, ratio: float, seed: int) -> float:

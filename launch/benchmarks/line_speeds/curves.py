@@ -3,7 +3,7 @@
 A curve has DDP's optimizer unless its name or its recipes say otherwise.
 """
 
-from launch.benchmarks.line_speeds.contenders import Alone, Centralized, Contender, FreeRunning
+from launch.benchmarks.line_speeds.contenders import Alone, Asynchronous, Centralized, Contender
 from launch.benchmarks.line_speeds.runs import RECIPE, STEPS, Settings
 
 AUTO = "streaming, schedule: auto"
@@ -57,7 +57,7 @@ CURVES: dict[str, list[Contender]] = {
     POWERSGD_NESTEROV: [Centralized(method, recipe=NESTEROV) for method in POWERSGDS],
     AUTO: [Contender(STREAMING | {"schedule": "auto"}, "auto")],
     FIXED: [Contender(STREAMING | {"schedule": schedule}, "auto") for schedule in SCHEDULES],
-    "streaming, asynchronous": [FreeRunning(STREAMING, "auto")],
+    "streaming, asynchronous": [Asynchronous(STREAMING, "auto")],
     DDP_TUNED: [
         *(Centralized(DDP, recipe=recipe) for recipe in ({"lr": 0.01}, {}, {"lr": 0.04})),
         *(Centralized(DDP | {"every": every}) for every in (2, 4)),

@@ -1,13 +1,13 @@
-"""What free-running streams do for large models: their fragments, their shadow, and their cost in virtual time."""
+"""What asynchronous streams do for large models: their fragments, their shadow, and their cost in virtual time."""
 
 from typing import Any
 
 import pytest
 import torch
 
+from decentral.algorithms.streaming.asynchronous import Streams
 from decentral.algorithms.streaming.costs import ROOM_SHARE, compute_pass_s
 from decentral.algorithms.streaming.due_fragments import DueFragments
-from decentral.algorithms.streaming.free_running import Streams
 from decentral.algorithms.streaming.migration import adopt_state
 from decentral.algorithms.streaming.outer_momentum import OuterMomentum
 from decentral.algorithms.streaming.responder import Moment

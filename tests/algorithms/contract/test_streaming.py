@@ -1,4 +1,4 @@
-"""Free-running streams in virtual time: their equations, their groups, the optimizer below them, and the last merge.
+"""Asynchronous streams in virtual time: their equations, their groups, the optimizer below them, and the last merge.
 
 What must hold at any delay is in `tests/fault_schedules`.
 """
@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from decentral.algorithms import STREAMING_METHODS
-from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.asynchronous import Streams
 from decentral.algorithms.streaming.groups import build_streams
 from decentral.algorithms.streaming.member import MOST_MISSED
 from decentral.algorithms.streaming.messages import Act, Head, Numbers, bundle_packets
@@ -244,7 +244,7 @@ def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None
 
 
 @pytest.mark.parametrize(("is_released", "factor"), [(False, 2**0.2), (True, 2)])
-def test_free_running_streams_let_the_factor_grow_unless_a_release_has_begun_the_run(
+def test_asynchronous_streams_let_the_factor_grow_unless_a_release_has_begun_the_run(
     is_released: bool, factor: float
 ) -> None:
     """Such a run has had the whole factor. With a smaller one, it trained on to a loss that was a fifth higher."""

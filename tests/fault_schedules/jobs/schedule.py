@@ -43,7 +43,7 @@ class Schedule:
     """Everything that happens to a job.
 
     Attributes:
-        streams: whether the nodes train by free-running streams, and not in rounds.
+        streams: whether the nodes train by asynchronous streams, and not in rounds.
         checkpoints: by host, the step of an earlier job's checkpoint on its disk; 0 for none.
         arrivals_s: by host that has a vacant place, when it joins.
     """

@@ -1,1 +1,1 @@
-"""Fault schedules for free-running streams, whose responders run in an event loop of their own."""
+"""Fault schedules for asynchronous streams, whose responders run in an event loop of their own."""

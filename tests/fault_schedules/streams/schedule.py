@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 import networkx as nx
 import numpy as np
 
-from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.asynchronous import Streams
 from decentral.topology.auto.planner import Links, arrange_groups
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology

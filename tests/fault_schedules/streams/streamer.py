@@ -8,7 +8,7 @@ import networkx as nx
 from torch import Tensor
 
 from decentral.algorithms.gossip.gossip import Gossip
-from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.asynchronous import Streams
 from decentral.algorithms.streaming.state import StreamsState
 from decentral.config import Transport
 from decentral.interface.peer import Block, Peer

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from decentral.algorithms.streaming.free_running import Streams
+from decentral.algorithms.streaming.asynchronous import Streams
 from decentral.algorithms.streaming.rearrangement import leave_group
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology

@@ -1,4 +1,4 @@
-"""Free-running streams under the user's loop, with ranks as threads; `test_streaming_processes` has real ones."""
+"""Asynchronous streams under the user's loop, with ranks as threads; `test_streaming_processes` has real ones."""
 
 from threading import Barrier
 from time import sleep

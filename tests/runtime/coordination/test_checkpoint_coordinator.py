@@ -81,7 +81,7 @@ class Job:
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.long_except("2", "5")
-def test_free_running_nodes_save_one_round_and_stop_in_another(seed: int) -> None:
+def test_asynchronous_nodes_save_one_round_and_stop_in_another(seed: int) -> None:
     """No barrier holds these nodes together: the fast ones are hundreds of rounds ahead of the slow."""
     draw = random.Random(seed)
     size = draw.choice([1, 2, 5])

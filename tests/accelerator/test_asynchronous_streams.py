@@ -1,4 +1,4 @@
-"""Free-running streams neither wait for a GPU nor race with it."""
+"""Asynchronous streams neither wait for a GPU nor race with it."""
 
 from collections.abc import Iterator
 from time import monotonic, sleep

@@ -73,7 +73,7 @@ class _Plan(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PacingOptions:
-    """Options that set the pace of free-running streams; the method `streaming` has them too."""
+    """Options that set the pace of asynchronous streams; the method `streaming` has them too."""
 
     window: Annotated[int | None, Field(ge=1)] = None
     """Number of fragments that a node has in flight as their owner, in an asynchronous stream. The default is 2, or 1
