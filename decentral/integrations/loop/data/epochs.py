@@ -148,8 +148,10 @@ class EpochLoop:
         used = max(row.used for row in current)
         job_step = min(row.job_step for row in rows)  # a node may come back for a later round
         left = max(row.left for row in working)
-        if not left and (left := min(row.unused for row in current)) and feed.epoch == epoch:
-            feed.begin_turn(self._loop.calls + 1)
+        if not left:
+            left = min(row.unused for row in current)  # the node that has read last knows best
+            if left and feed.epoch == epoch:
+                feed.begin_turn(self._loop.calls + 1)
         self.standing = Standing(epoch, used, left, job_step, len(rows))
         return self.standing
 

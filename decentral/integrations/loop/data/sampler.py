@@ -16,7 +16,7 @@ class EpochSampler(Sampler[list[int]]):
     """A batch sampler that gives each sample to one rank per epoch, whatever the number and speed of the nodes.
 
     Each node works through its part of a common shuffle, and then takes over batches from slow and absent nodes. If a
-    node fails, the few batches that it had claimed are skipped, or are used twice if it rejoins.
+    node fails, `optimizer.epoch` gives the others the batches that it had claimed; `optimizer.batches` skips those.
 
     Pass the sampler to a `DataLoader` as `batch_sampler`, and iterate with `optimizer.epoch` or `optimizer.batches`.
     Its length is the number of steps per epoch with the nodes that started the job.
