@@ -111,7 +111,7 @@ def train_by_fabric(_: Run, **arguments: Any) -> None:
 
     from decentral.integrations.fabric import GossipStrategy
 
-    lightning.Fabric(accelerator="cpu", strategy=GossipStrategy(**arguments), devices=3).launch()
+    lightning.Fabric(accelerator="cpu", strategy=GossipStrategy(**arguments), devices=decentral.size()).launch()
 
 
 if __name__ == "__main__":
