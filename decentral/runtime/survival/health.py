@@ -110,11 +110,14 @@ class SurvivingHealth(NodeHealth):
             return
         total = len(nodes) + len(missing)
         line = f"the average covers {len(nodes)} of {total} nodes, without {name_nodes(missing)}"
-        if not self._quorum.is_reached(nodes, self._find_cohort()):
+        if not self._has_model_of_job(nodes):
             line += (
                 "; the missing nodes may still be training beyond a network partition, so this is not the job's model"
             )
         self.announcements.tell(line, NodeEvent(line, "partial_average", {"covered": len(nodes), "nodes": total}))
+
+    def _has_model_of_job(self, nodes: tuple[int, ...]) -> bool:
+        return self._quorum.is_reached(nodes, self._find_cohort())
 
     def _tell_lines(self) -> None:
         while self._pending_lines:

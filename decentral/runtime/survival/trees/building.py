@@ -40,6 +40,10 @@ class _ViewHealth(SurvivingHealth):
         """Whether the node's last step stands. It may be cut off without knowing it, so it asks the others."""
         return self._quorum.keeper.confirm()
 
+    def _has_model_of_job(self, nodes: tuple[int, ...]) -> bool:
+        # This is asked late, when the others may have ended and taken the quorum along.
+        return self._quorum.keeper.views.is_confirmed or super()._has_model_of_job(nodes)
+
 
 class _ViewRecorder(Recorder):
     def on_partition(self, number: int, event: NodeEvent) -> None:

@@ -5,6 +5,7 @@ from contextlib import closing
 from itertools import chain
 from time import sleep
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -82,6 +83,23 @@ def test_a_node_without_a_batch_clips_and_schedules_as_the_others() -> None:
 
     first, *others = on_ranks(3, train, wire="shared-memory", survive=True)
     assert all(torch.equal(first, other) for other in others)
+
+
+def test_a_confirmed_model_stays_the_jobs_when_the_others_have_ended(event_log: EventLog) -> None:
+    """The node that had just saved the job's model said that it was not the job's."""
+
+    def train(world: World) -> None:
+        session, model, optimizer = wrap(world)
+        for step in optimizer.steps(2):
+            take_step(model, optimizer, step, [world.rank])
+        if session.should_save():
+            node: Any = session.find_wrapped(model).replica.node
+            with patch.object(node.readmission.keeper.views, "has_quorum", new=False):
+                node.driver.health._tell_coverage((0, 1))
+        session.close()
+
+    on_ranks(3, train, wire="shared-memory", survive=True)
+    assert "the average covers 2 of 3 nodes, without node 2" in [event.getMessage() for event in event_log.records]
 
 
 @pytest.mark.parametrize(
