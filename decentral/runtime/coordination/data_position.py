@@ -8,14 +8,15 @@ Each node writes only its own record. It writes a claim first, and then reads th
 claim the same batch, at least one sees that, and withdraws. Only a replica, at which writes arrive a little later, may
 let both keep a batch.
 
-A node that fails leaves claims behind. When the others have nothing left, they begin a new *turn*, in which the claims
-of earlier turns are void.
+Nodes that take the same steps would all claim the last gap at the same moment, so they keep to their shares. At a
+meeting, nodes can `deal` the unused batches out as new shares. That also frees what a failed node has claimed.
 """
 
 import json
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import accumulate, pairwise, starmap
 from math import inf
 from random import Random
 from time import monotonic, sleep
@@ -43,13 +44,12 @@ class Record(NamedTuple):
     used_count: int = 0  # batches that the node has trained on
     used: Spans = ()  # of common data: their numbers, and those of other nodes that it vouches for
     claimed: Spans = ()  # these, and those that the node is going to use
-    turn: int = 0
 
     @classmethod
     def from_text(cls, text: str) -> "Record":
         """Parse a record from JSON."""
-        epoch, used_count, used, claimed, turn = json.loads(text)
-        return cls(epoch, used_count, join_spans(used), join_spans(claimed), turn)
+        epoch, used_count, used, claimed = json.loads(text)
+        return cls(epoch, used_count, join_spans(used), join_spans(claimed))
 
 
 def join_spans(*parts: Iterable[Sequence[int]]) -> Spans:
@@ -75,6 +75,19 @@ def _list_gaps(spans: Spans, within: range) -> list[range]:
     return [gap for gap in map(range, starts, stops) if gap]
 
 
+def deal(used: Spans, batches: int, parts: int) -> list[Spans]:
+    """Divide the batches of an epoch that are not used into so many shares, whose sizes differ by at most one."""
+    gaps = _list_gaps(used, range(batches))
+    offsets = [0, *accumulate(map(len, gaps))]
+    cuts = [part * offsets[-1] // parts for part in range(parts + 1)]
+
+    def cut(start: int, stop: int) -> Spans:
+        pieces = (gap[max(start - at, 0) : max(stop - at, 0)] for gap, at in zip(gaps, offsets, strict=False))
+        return [(piece.start, piece.stop) for piece in pieces if piece]
+
+    return [cut(start, stop) for start, stop in pairwise(cuts)]
+
+
 class DataPosition:
     """One node's position in its data. If the store is gone, it goes on with what it knows of the others.
 
@@ -82,9 +95,9 @@ class DataPosition:
 
     Args:
         store: a part of the job's store that holds only these records.
-        shares_work: whether nodes take batches of each other's shares; not needed if all take the same steps.
 
     Attributes:
+        shares_work: whether this node takes batches of the others' shares, unless it has a dealt one.
         own: this node's record.
         is_restored: whether an earlier process of this job has written that record.
     """
@@ -93,7 +106,8 @@ class DataPosition:
         self._store = store
         self._node = node
         self._nodes = nodes
-        self._shares_work = shares_work
+        self.shares_work = shares_work
+        self._dealt: Spans | None = None  # this node's share, if the shares of this epoch were dealt anew
         self._random = Random(node)
         self._records: dict[int, Record] = {}  # by node, as last read
         self._used_at_s = deque[float]()
@@ -126,17 +140,21 @@ class DataPosition:
         """Begin an epoch, or go on within one from a checkpoint."""
         self.own = Record(epoch, used_count, used, used)
         self._next = None
+        self._dealt = None
         self.publish()
 
-    def begin_turn(self, turn: int) -> None:
-        """Give up this node's claims, and disregard those that other nodes have made in earlier turns."""
-        self.own = self.own._replace(claimed=self.own.used, turn=max(turn, self.own.turn))
-        self.publish()
+    def take_share(self, share: Spans) -> None:
+        """Give up this node's claims, and keep to a share of `deal` from now on."""
+        self._dealt = share
+        self.own = self.own._replace(claimed=self.own.used)
+
+    @property
+    def _takes_others(self) -> bool:
+        return self.shares_work and self._dealt is None
 
     def vouch_for(self, used: Spans) -> None:
-        """Tell all nodes that these batches are used, whichever node has used them."""
+        """Note in this node's record that these batches are used, whichever node has used them."""
         self.own = self.own._replace(used=join_spans(self.own.used, used), claimed=join_spans(self.own.claimed, used))
-        self.publish()
 
     def use(self, number: int | None = None) -> None:
         """Note that the node trains on a batch; `number` is None for a batch of the node's own data."""
@@ -163,19 +181,15 @@ class DataPosition:
         """Return how many batches all nodes have used in this epoch, as of the last `read`."""
         return self.own.used_count + sum(record.used_count for record in self._list_others())
 
-    def count_unused(self, batches: int) -> int:
-        """Return how many of an epoch's batches this node could claim in a new turn, as of the last `read`."""
-        return batches - count_numbers(self.join_used()) if self._shares_work and not self._is_behind() else 0
-
     def _is_behind(self) -> bool:
         return any(record.epoch > self.own.epoch for record in self._records.values())
 
     def _join_others_claims(self) -> Spans:
-        return join_spans(*(each.used if each.turn < self.own.turn else each.claimed for each in self._list_others()))
+        return join_spans(*(record.claimed for record in self._list_others()))
 
     def count_unclaimed(self, batches: int) -> int:
         """Return how many of an epoch's batches this node could claim; others may have claimed some meanwhile."""
-        if self._shares_work and not self._find_gaps(batches):
+        if self._takes_others and not self._find_gaps(batches):
             self.read()  # a node may have withdrawn a claim
         return sum(map(len, self._find_gaps(batches)))
 
@@ -184,8 +198,11 @@ class DataPosition:
 
     def _find_gaps(self, batches: int) -> list[range]:
         """Return the gaps that this node may claim; none reaches from one share into the next."""
-        if not self._shares_work:
-            return _list_gaps(self.own.claimed, self._find_share(self._node, batches))
+        if not self._takes_others:
+            share = [self._find_share(self._node, batches)] if self._dealt is None else starmap(range, self._dealt)
+            # Only the others know the last batches of this node's earlier process.
+            taken = join_spans(self.own.claimed, self.join_used()) if self.is_restored else self.own.claimed
+            return [gap for span in share for gap in _list_gaps(taken, span)]
         if self._is_behind():
             return []
         claimed = join_spans(self.own.claimed, self._join_others_claims())
@@ -198,11 +215,13 @@ class DataPosition:
 
     def claim(self, batches: int) -> range:
         """Claim and return some of an epoch's batches; an empty range if none is left for this node."""
+        if self.is_restored:
+            self.read()
         while self.count_unclaimed(batches):
             wanted = self._choose(self._find_gaps(batches), batches)
             before = self.own.claimed
             self.own = self.own._replace(claimed=join_spans(before, [(wanted.start, wanted.stop)]))
-            if self._shares_work:
+            if self._takes_others:
                 self.publish()
                 self.read()
             if not self._is_contested(wanted):
@@ -215,12 +234,12 @@ class DataPosition:
         return range(0)
 
     def _is_contested(self, wanted: range) -> bool:
-        return self._shares_work and (self._is_behind() or _list_gaps(self._join_others_claims(), wanted) != [wanted])
+        return self._takes_others and (self._is_behind() or _list_gaps(self._join_others_claims(), wanted) != [wanted])
 
     def _choose(self, gaps: list[range], batches: int) -> range:
         """Return the next batches of the node's own share or of its present gap, or else some of the largest gap."""
         share = self._find_share(self._node, batches)
-        if not self._shares_work:
+        if not self._takes_others:
             return gaps[0][:1]
         if self._next is None:
             own = [gap for gap in gaps if gap.start in share]

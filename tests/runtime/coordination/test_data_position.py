@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from torch.distributed import HashStore
 
-from decentral.runtime.coordination.data_position import DataPosition
+from decentral.runtime.coordination.data_position import DataPosition, deal, join_spans
 
 
 def use_up(position: DataPosition, batches: int, claims: int) -> list[int]:
@@ -41,17 +41,20 @@ def test_a_process_that_is_started_again_goes_on_with_what_its_node_had_in_hand(
     assert sorted(used + use_up(second, 100, 100)) == [*range(100)]
 
 
-def test_a_new_turn_frees_what_a_failed_node_had_in_hand() -> None:
-    store = HashStore()
-    failed, *others = (DataPosition(store, node, 3, shares_work=True) for node in range(3))
-    used = use_up(failed, 100, 5)
-    held = failed.claim(100)
-    used += use_up(others[0], 100, 100)
-    others[0].publish()
-    assert others[0].count_unused(100) == len(held) > 0
-    for position in others:
-        position.begin_turn(1)
-    assert sorted(used + use_up(others[1], 100, 1) + use_up(others[0], 100, 100)) == [*range(100)]
+@pytest.mark.parametrize("seed", range(20))
+def test_dealt_shares_are_equal_and_have_what_is_not_used(seed: int) -> None:
+    """Each node has a store of its own, as if no write had reached another replica yet."""
+    random = Random(seed)
+    batches, nodes = random.randint(1, 60), random.randint(1, 7)
+    used = random.sample(range(batches), random.randint(0, batches))
+    shares = []
+    for node, share in enumerate(deal(join_spans((number, number + 1) for number in used), batches, nodes)):
+        position = DataPosition(HashStore(), node, nodes, shares_work=True)
+        position.claim(batches)
+        position.take_share(share)
+        shares.append(use_up(position, batches, batches))
+    assert sorted(chain(used, *shares)) == [*range(batches)]
+    assert max(map(len, shares)) - min(map(len, shares)) <= 1
 
 
 def test_nodes_that_take_the_same_steps_keep_to_their_shares() -> None:

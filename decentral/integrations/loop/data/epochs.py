@@ -5,8 +5,8 @@ of `StepLoop`. After each part the nodes meet, and tell what they have left. The
 a script that was started again finds it, and so goes through the same parts.
 
 A node without a batch waits at the end of the part, if no other node needs its steps. Otherwise it asks all to end the
-part, and takes part in later steps without a gradient. If no node has a batch left, but a failed one has left some
-unused, a further part takes those.
+part, and takes part in later steps without a gradient. Under `survive`, the nodes at the meeting deal the unused
+batches of common data out anew instead, so that they also take over those of a failed node.
 """
 
 import json
@@ -21,6 +21,7 @@ from decentral.errors import ExcludedNodeError
 from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH, Feed
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
+from decentral.runtime.coordination.data_position import Spans, count_numbers, join_spans
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.launch.world import World
 
@@ -34,7 +35,12 @@ class Standing(NamedTuple):
     used: int  # batches that the nodes have used in this epoch
     left: int  # the most batches that any node may yet use; 0 at the end of the epoch
     job_step: int  # at the meeting
-    nodes: int  # how many have come to the meeting
+    members: frozenset[int]  # the nodes that have come to the meeting
+
+    @property
+    def nodes(self) -> int:
+        """How many nodes have come to the meeting."""
+        return len(self.members)
 
 
 class _NodeStanding(NamedTuple):
@@ -45,7 +51,8 @@ class _NodeStanding(NamedTuple):
     left: int
     job_step: int
     is_idle: bool
-    unused: int  # batches that no node is known to have used
+    node: int
+    spans: Spans | None  # the batches that are used; None unless the rest may be dealt out
 
 
 class EpochLoop:
@@ -114,7 +121,9 @@ class EpochLoop:
         loop = self._loop
         replica = self._replica
         may_leave = replica.is_asynchronous and replica.node.algorithm.never_waits and not replica.works_on_request
-        has_run_out = self.standing.left < UNKNOWN_LENGTH and not replica.works_on_request and not self._has_batch()
+        # A node that has missed the meeting may have no share, and asks for another meeting.
+        is_counted = self._world.rank in self.standing.members and self.standing.left < UNKNOWN_LENGTH
+        has_run_out = is_counted and not replica.works_on_request and not self._has_batch()
         with closing(loop.iterate_open_part(self.standing.job_step + steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
             for step in passes:
                 if self._has_batch():
@@ -138,7 +147,8 @@ class EpochLoop:
         replica = self._replica
         is_idle = replica.works_on_request and not self._watcher.optimizer_steps  # as a hub, which never uses a batch
         used = feed.count_used()
-        own = _NodeStanding(feed.epoch, used, feed.count_left(), self._loop.job_step, is_idle, feed.count_unused())
+        spans = feed.position.join_used() if feed.is_common and self._world.transport.survive else None
+        own = _NodeStanding(feed.epoch, used, feed.count_left(), self._loop.job_step, is_idle, self._world.rank, spans)
         rows = [_NodeStanding(*row) for row in self.gather("standing", own)]
         epoch = max(row.epoch for row in rows)
         if feed.epoch < epoch:  # its checkpoint is older, or it has missed the end of an epoch
@@ -148,12 +158,21 @@ class EpochLoop:
         used = max(row.used for row in current)
         job_step = min(row.job_step for row in rows)  # a node may come back for a later round
         left = max(row.left for row in working)
-        if not left:
-            left = min(row.unused for row in current)  # the node that has read last knows best
-            if left and feed.epoch == epoch:
-                feed.begin_turn(self._loop.calls + 1)
-        self.standing = Standing(epoch, used, left, job_step, len(rows))
+        if all(row.spans is not None for row in current):
+            spans = join_spans(*(row.spans or () for row in current))
+            if feed.epoch == epoch:  # another node's checkpoint may be newer
+                feed.position.vouch_for(spans)
+            if not all(row.left for row in working):
+                left = self._deal(epoch, spans, [row.node for row in working])
+        self.standing = Standing(epoch, used, left, job_step, frozenset(row.node for row in rows))
         return self.standing
+
+    def _deal(self, epoch: int, used: Spans, nodes: list[int]) -> int:
+        """Deal the batches that are not used out to some nodes, and return how many the largest share has."""
+        shares = dict(zip(sorted(nodes), self.feed.deal(used, len(nodes)), strict=True))
+        if self.feed.epoch == epoch:  # it may be further, in a script that was started again
+            self.feed.take_share(shares.get(self._world.rank, ()))
+        return max(map(count_numbers, shares.values()))
 
     def gather(self, name: str, value: Any) -> list[Any]:
         """Return a value, fit for JSON, of each node that is with the job here; once for each name after a part.

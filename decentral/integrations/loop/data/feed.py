@@ -15,7 +15,7 @@ from torch.utils.data import DistributedSampler
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.data.receipts import Receipts
-from decentral.runtime.coordination.data_position import DataPosition, count_numbers, join_spans
+from decentral.runtime.coordination.data_position import DataPosition, Spans, count_numbers, deal, join_spans
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
@@ -56,7 +56,7 @@ class Feed:
         self._coordination = coordination
         self._node = node
         self._receipts = receipts
-        self._shares_work = has_own_pace or world.transport.survive
+        self._has_own_pace = has_own_pace
         self._loader: Iterable[Any] | None = None
         self._sampler: DividedSampler | None = None
         self._batch_count = 0  # of an epoch of the common data to which the position refers; 0 for own data
@@ -71,7 +71,7 @@ class Feed:
     @cached_property
     def position(self) -> DataPosition:
         """The position; made at the first use, so that a loop without a feed reads nothing from the store."""
-        return self._coordination.open_data_position(shares_work=self._shares_work)
+        return self._coordination.open_data_position(shares_work=self._has_own_pace)
 
     @property
     def epoch(self) -> int:
@@ -125,9 +125,13 @@ class Feed:
         self.position.move_to(epoch, used_count, join_spans([round(a * scale), round(b * scale)] for a, b in used))
         self._drop_batches()
 
-    def begin_turn(self, turn: int) -> None:
-        """Take up the batches that failed nodes have left; see `DataPosition.begin_turn`."""
-        self.position.begin_turn(turn)
+    def deal(self, used: Spans, parts: int) -> list[Spans]:
+        """Divide the batches of common data that are not used into so many shares."""
+        return deal(used, self._batch_count, parts)
+
+    def take_share(self, share: Spans) -> None:
+        """Go on with a share of `deal`, in place of the batches that this node has claimed."""
+        self.position.take_share(share)
         self._drop_batches()
 
     def _drop_batches(self) -> None:
@@ -205,11 +209,12 @@ class Feed:
 
     def iterate_endlessly(self) -> Iterator[Any]:
         """Yield batches, and go on to the next epoch whenever this one has none left for this node."""
+        self.position.shares_work |= self._world.transport.survive  # no meeting deals out a failed node's share
         while True:
             while batches := self.take():
                 yield batches[0]
             own = self.position.own
-            if not (own.used_count or own.used or (self._sampler is not None and self._shares_work)):
+            if not (own.used_count or own.used or (self._sampler is not None and self.position.shares_work)):
                 raise ConfigError(f"node {self._world.rank} has no batch in epoch {self.epoch}; give it more samples")
             self.move_to(self.epoch + 1)
 
@@ -220,10 +225,6 @@ class Feed:
         self.position.publish()
         self.position.read()
         return self.position.sum_used() if self._sampler is None else count_numbers(self.position.join_used())
-
-    def count_unused(self) -> int:
-        """Return how many batches of common data a new turn would free, as of the last `count_used`."""
-        return self.position.count_unused(self._batch_count) if self.is_common else 0
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return the position in plain numbers; None if no loader has been used."""

@@ -47,6 +47,7 @@ class Receipts:
         self._use_in_hand()
         if self._members - receipts.keys():  # the record of a node that has failed may lack its last batches
             self.settle()
+            self.position.publish()
         self._members = {*receipts}
 
     def see_loss(self) -> None:

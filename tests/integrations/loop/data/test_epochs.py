@@ -18,6 +18,7 @@ from decentral.config.registry import METHODS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import job
 from decentral.integrations.loop.session import Session
+from decentral.runtime.coordination.data_position import DataPosition
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
@@ -239,7 +240,10 @@ def test_very_unequal_batches_get_a_warning(small: int, is_told: bool, event_log
 
 
 def test_the_surviving_trees_apply_each_sample_once() -> None:
-    """Each sample has a weight of its own, which its step lowers by one over the number of nodes that finish it."""
+    """Each sample has a weight of its own, which its step lowers by one over the number of nodes that finish it.
+
+    No node reads another's record, as between hosts whose replicas of the store lag. There, two took the same batch.
+    """
     samples = range(120)
 
     def run(world: World) -> Tensor:
@@ -261,6 +265,7 @@ def test_the_surviving_trees_apply_each_sample_once() -> None:
         session.close()
         return model.weight.detach()
 
-    weights = on_ranks(3, run, wire="shared-memory", survive=True)[1]
+    with patch.object(DataPosition, "read"):
+        weights = on_ranks(3, run, wire="shared-memory", survive=True)[1]
     assert {round(-1 / weight, 3) for weight in weights.flatten().tolist() if weight} == {2, 3}
     assert weights.count_nonzero() == len(samples)
