@@ -68,11 +68,11 @@ decentral.init({"name": sys.argv[1], "survive": True, "patience_s": float(sys.ar
 rank = decentral.rank()
 torch.manual_seed(rank)
 model = torch.nn.Sequential(torch.nn.Linear(20, 500), torch.nn.ReLU(), torch.nn.Linear(500, 2))
-inner = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
+inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 model, optimizer = decentral.wrap(model, inner, algorithm="streaming", topology="complete")
 with open(f"steps-{rank}", "a", buffering=1) as log:
     while not Path("end").exists():
-        inputs = torch.randn(32, 20)
+        inputs = torch.randn(256, 20)  # with 32, the noise of SGD alone can take the accuracy below its bound
         optimizer.zero_grad()
         cross_entropy(model(inputs), (inputs.sum(1) > 0).long()).backward()
         time.sleep(0.04)
