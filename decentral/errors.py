@@ -103,7 +103,7 @@ class ExcludedNodeError(LostNeighborError):
     """The other nodes have evicted this one, although it is still running."""
 
 
-class LostMeetingError(LostNeighborError):
+class LostBarrierError(LostNeighborError):
     """The nodes of a fault-tolerant run cannot measure together at this point, and continue training."""
 
 

@@ -79,7 +79,9 @@ BUILD_NODES = {
     "decentral.experiment.loops.simulated_nodes": "the simulator",
     "decentral.runtime.planning.method_trial_runs": "the short simulation that tries a user's method",
 }
-WORDS_OF_SURVIVAL = re.compile(r"membership|left.out|rejoin|come.back|lost.neighbors|Excluded|LostMeeting|\.survive")
+WORDS_OF_SURVIVAL = re.compile(
+    r"membership|evict|left.out|rejoin|come.back|lost.neighbors|Excluded|LostBarrier|\.survive"
+)
 NOT_FOR_DSGD = (
     *EXTRAS,
     *(f"decentral.algorithms.{name}" for name in ("asynchronous", "centralized", "compressed", "directed")),

@@ -119,7 +119,7 @@ def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
 
 
 def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
-    """Decode a message in main memory, and return its numbers `(size,)` as float32."""
+    """Decode a message in CPU memory, and return its numbers `(size,)` as float32."""
     numbers = torch.empty(size, dtype=torch.float32, device="cpu")
     fused = begin_pass(numbers)
     fused.zero_(numbers)

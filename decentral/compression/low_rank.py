@@ -134,7 +134,7 @@ class LowRank(InPlaceCompressor):
             else:
                 plain = piece.view_numbers(numbers)
                 counts.append(count_nonfinite(plain.copy_(source.load_part(piece.locate(slice(0, piece.rows)), plain))))
-        if source.memory is not None and source.memory is not memory:  # earlier releases stored it in main memory
+        if source.memory is not None and source.memory is not memory:  # earlier releases stored it in CPU memory
             source.memory.copy_(memory)
         if source.sink is not None:
             self._decode(numbers, source.sink, key)

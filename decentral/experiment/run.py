@@ -26,7 +26,7 @@ from decentral.errors import (
     ConfigError,
     DecentralError,
     ExcludedNodeError,
-    LostMeetingError,
+    LostBarrierError,
     MissingEnvironmentError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
@@ -462,8 +462,8 @@ def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver, health:
         try:
             evaluate(*args, **kwargs)
         except ExcludedNodeError:
-            health.companions = ()  # this node comes back before its next round
-        except LostMeetingError as error:
+            health.companions = ()  # this node rejoins before its next round
+        except LostBarrierError as error:
             _report_skip(driver, str(error))
         else:
             health.see_average(driver.living_nodes)

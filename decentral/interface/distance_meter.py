@@ -142,7 +142,7 @@ class DistanceMeter:
 
 
 def start_copy_to_host(number: Tensor) -> tuple[Tensor, Any]:
-    """Return where a GPU's number `()` will be in main memory, and the CUDA event of its arrival."""
+    """Return where a GPU's number `()` will be in CPU memory, and the CUDA event of its arrival."""
     host = torch.empty((), dtype=number.dtype, device="cpu", pin_memory=True).copy_(number, non_blocking=True)
     arrived = torch.cuda.Event()  # type: ignore[no-untyped-call]
     arrived.record(torch.cuda.current_stream(number.device))

@@ -1,4 +1,4 @@
-"""Allocates main memory in huge pages, for which numpy asks the system, and torch does not.
+"""Allocates CPU memory in huge pages, for which numpy asks the system, and torch does not.
 
 A large vector then takes fewer page faults when it is first written, and another process reads it faster, as MPI does.
 """

@@ -140,6 +140,6 @@ class ResetLog:
         return Resets(self.bounds, None if self.times is None else self.times == ResetPhase.BEFORE_STEP.of(round))
 
     def copy_to_host(self, *, non_blocking: bool = False) -> Self:
-        """Return a copy in main memory. With `non_blocking`, it is valid once the GPU has done its present work."""
+        """Return a copy in CPU memory. With `non_blocking`, it is valid once the GPU has done its present work."""
         times = None if self.times is None else self.times.to("cpu", non_blocking=non_blocking)
         return replace(self, device="cpu", times=times)

@@ -47,7 +47,7 @@ class Traits:
     """Whether the other nodes can go on if one fails, as `transport.survive` requires."""
 
     can_rejoin: ClassVar[bool] = True
-    """Whether a node that has failed can come back, if the method survives that."""
+    """Whether a node that has failed can rejoin, if the method survives that."""
 
     is_asynchronous: ClassVar[bool] = False
     """Whether nodes step at their own pace, without common rounds."""

@@ -1,4 +1,4 @@
-"""Chooses how a primitive runs: by its loop in main memory, by its kernel on a GPU, or else by its definition."""
+"""Chooses how a primitive runs: by its loop in CPU memory, by its kernel on a GPU, or else by its definition."""
 
 import warnings
 from collections.abc import Callable
@@ -34,7 +34,7 @@ class Primitive(Generic[P, R]):
 
     @cached_property
     def loop(self) -> Callable[P, R]:
-        """The version for main memory."""
+        """The version for CPU memory."""
         return self._import_from("loops")
 
     @cached_property

@@ -11,7 +11,7 @@ from decentral.primitives.quantizer import BLOCK, Code
 
 COUNT_BYTES = 4
 CACHED_ELEMENTS = 1 << 17
-"""Elements that a definition takes at a time in main memory, so that its temporaries stay in the cache."""
+"""Elements that a definition takes at a time in CPU memory, so that its temporaries stay in the cache."""
 
 
 class Slot(NamedTuple):

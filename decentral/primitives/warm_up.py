@@ -27,7 +27,7 @@ def choose_loop_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def prepare_tree_loops(like: Tensor) -> None:
-    """Prepare the loops of the tree all-reduce, if gradients like this one are in main memory."""
+    """Prepare the loops of the tree all-reduce, if gradients like this one are in CPU memory."""
     if _is_timed and like.is_cpu:
         load_tree_loops(like.dtype)
 

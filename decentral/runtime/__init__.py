@@ -10,7 +10,7 @@ transport/      links between ranks, and collectives
 survival/       what `survive` adds to driver and node; other jobs do not load it
 simulator/      many nodes in one process, in virtual time
 launch/         how processes become the ranks of a job, and how they are supervised
-coordination/   how ranks agree: their reports, meetings and decisions
+coordination/   how ranks agree: their reports, barriers and decisions
 health/         a job's status, and the guard against spikes
 emulation/      slows real links down to given rates and latencies
 merge/          makes one model of the models of all nodes

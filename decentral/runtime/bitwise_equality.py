@@ -29,5 +29,5 @@ def is_bitwise_equal(one: Any, other: Any) -> bool:
 
 
 def to_bytes(tensor: Tensor) -> Tensor:
-    """Return the bytes of a tensor's numbers in row-major order, in main memory."""
+    """Return the bytes of a tensor's numbers in row-major order, in CPU memory."""
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)

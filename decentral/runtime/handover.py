@@ -1,4 +1,4 @@
-"""The state that a node takes from a neighbor when it comes back: model, local optimizer, round and shared state.
+"""The state that a node takes from a neighbor when it rejoins: model, local optimizer, round and shared state.
 
 Shared state is what is registered under the same names at all nodes, such as a scheduler. The rest of a method's
 `State` belongs to the neighbor's own edges, so it starts anew. The bytes are safetensors, with the structure of
@@ -73,7 +73,7 @@ class Handover:
         return cls(document, tensors if initial_x is None else tensors | {_INITIAL_X: initial_x})
 
     def list_constants(self) -> list[str]:
-        """Return the names of the tensors that steps do not change, which a node that comes back may have already."""
+        """Return the names of the tensors that steps do not change, which a node that rejoins may have already."""
         return [name for name in self.tensors if name == _INITIAL_X or name.startswith(f"shared.{UNTRAINED}.")]
 
     def list_separable(self) -> list[list[str]]:
@@ -180,7 +180,7 @@ def _restore_types(value: Any, like: Any) -> Any:
 
 
 class Return(NamedTuple):
-    """How a node comes back: the round that it goes on with, and the snapshot of a neighbor."""
+    """How a node rejoins: the round that it goes on with, and the snapshot of a neighbor."""
 
     round: int
     snapshot: Handover | None  # None if the node has only skipped rounds, and keeps its own state

@@ -34,7 +34,7 @@ def broadcast_initial_model(
         LostNeighborError: a node timed out.
     """
     tensors = list(zip(*(_list_tensors(module, ignored) for module in modules), strict=True))
-    if tensors and not driver.is_left_out:
+    if tensors and not driver.is_evicted:
         tensors = _select_different(driver, tensors, patience_s)
     broadcast_copies(driver, tensors, patience_s)
 

@@ -28,7 +28,7 @@ def save_fields(state: State) -> dict[str, Any]:
     """Return a copy of the method's fields for a checkpoint.
 
     Returns:
-        A dict with "algorithm", copies of the fields' tensors in main memory by name, and "tree", their structure.
+        A dict with "algorithm", copies of the fields' tensors in CPU memory by name, and "tree", their structure.
     """
     return pack_fields(get_own_fields(state), state)
 

@@ -9,7 +9,7 @@ from torch import Tensor
 LARGE_BYTES = 1 << 26
 """A vector of up to this size is not split, which is fastest."""
 PIECE_BYTES = 1 << 21
-"""Size of the pieces of a larger vector in main memory, which stay in the processor's cache."""
+"""Size of the pieces of a larger vector in CPU memory, which stay in the processor's cache."""
 GPU_PIECE_BYTES = 1 << 26
 """Size of the pieces on a GPU, where Python takes longer to begin the work on a small piece than the GPU to do it."""
 PIECES_IN_FLIGHT = 3

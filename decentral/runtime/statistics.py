@@ -45,7 +45,7 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     peer = node.peer
     driver = node.driver
     count = peer.nodes - 1 if algorithm.centralized else len(neighbors)
-    lost = count if driver.is_left_out else sum(neighbor in peer.lost for neighbor in neighbors)
+    lost = count if driver.is_evicted else sum(neighbor in peer.lost for neighbor in neighbors)
     distance = peer.meter.read()
     # The meter sees only this rank's share of the model, so its norm is scaled up to estimate that of the whole model.
     if distance != UNKNOWN:

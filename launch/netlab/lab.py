@@ -93,8 +93,8 @@ class Lab:
 
     def ranks(self, host: int) -> dict[str, str]:
         """Makes the program on a host a rank, as torchrun's variables do."""
-        size, meeting = str(self.names.hosts), {"MASTER_ADDR": self.names.address(0), "MASTER_PORT": str(PORT)}
-        return meeting | {"RANK": str(host), "WORLD_SIZE": size, "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+        size, rendezvous = str(self.names.hosts), {"MASTER_ADDR": self.names.address(0), "MASTER_PORT": str(PORT)}
+        return rendezvous | {"RANK": str(host), "WORLD_SIZE": size, "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
 
     def _build(self) -> None:
         names = self.names

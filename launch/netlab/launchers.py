@@ -22,8 +22,8 @@ def torchrun(lab: Lab, host: int, arguments: Sequence[str]) -> list[str]:
     if find_spec("torch") is None:
         raise LabError(f"no torch for {sys.executable}, which runs this; run netlab with the Python that has it")
     nodes = ["--nnodes", str(lab.names.hosts), "--node-rank", str(host), "--nproc-per-node", "1"]
-    meeting = ["--rdzv-backend", "static", "--master-addr", lab.names.address(0), "--master-port", str(PORT)]
-    return [sys.executable, "-m", "torch.distributed.run", *nodes, *meeting, *arguments]
+    rendezvous = ["--rdzv-backend", "static", "--master-addr", lab.names.address(0), "--master-port", str(PORT)]
+    return [sys.executable, "-m", "torch.distributed.run", *nodes, *rendezvous, *arguments]
 
 
 def mpirun(lab: Lab, program: Sequence[str]) -> list[str]:

@@ -262,5 +262,5 @@ def test_two_torchruns_meet_again_whichever_rank_has_failed(rendezvous: str, doo
             host.wait()
     assert [host.returncode for host in hosts] == [0, 0], told
     assert "restarted: the run resumes from round 10" in "".join(told)
-    if rendezvous == "c10d":  # a meeting that fails would be hidden by the busy host's unused restart
+    if rendezvous == "c10d":  # a rendezvous that fails would be hidden by the busy host's unused restart
         assert "".join(told).count("failed (exitcode:") == 1, told

@@ -156,11 +156,11 @@ def test_the_clock_counts_messages_but_no_evaluation(monkeypatch: pytest.MonkeyP
     run_on_ranks("ad-psgd", observe, rounds=30, evaluate_every=1)
     assert rows[-1].free_run is not None
     assert all(1e3 < seconds < 1e6 for seconds in rows[-1].free_run.seconds or [0])
-    assert jumps_s.count(1e3) == 2, "after so costly a meeting, there is none until the end"
+    assert jumps_s.count(1e3) == 2, "after so costly a barrier, there is none until the end"
 
 
-def test_meetings_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asynchronous_rank, "MEETING_EVERY_S", 0.0)
+def test_barriers_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asynchronous_rank, "BARRIER_EVERY_S", 0.0)
     monkeypatch.setattr(asynchronous_rank, "MAX_SNAPSHOTS", 8)
     length = {"duration_s": 0.5, "evaluate_every_s": 0.0625, "checkpoint": {"every_s": 0.5}}
     slow = {"least_gradient_s": 0.01, "stragglers": [{"node": 1, "slowdown": 7}], "diagnostics": []}

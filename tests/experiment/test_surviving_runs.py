@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.errors import LostMeetingError
+from decentral.errors import LostBarrierError
 from decentral.experiment.exporting.export import find_best_node
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import MetricsWriter, read_metrics
@@ -120,7 +120,7 @@ def test_measurements_that_fail_are_skipped_with_one_line_each(
 
     def evaluate(round: int) -> None:
         if round in (2, 3):
-            raise LostMeetingError("gone")
+            raise LostBarrierError("gone")
         calls.append(round)
 
     measure = _skip_failed_evaluations(evaluate, driver, Mock())

@@ -162,7 +162,7 @@ class AsyncGradientPush(AsynchronousMethod):
         like, arrivals = (describe_rounded(state.x, self.compression), own[1], state.pushed), {}
         for sender, arrival in (await peer.poll(like, wait=wait)).items():
             model, newest, pushed = arrival.payload
-            # If either end has come back, only the newest push is known to be for this node.
+            # If either end has rejoined, only the newest push is known to be for this node.
             weight = torch.maximum(pushed - state.polled.get(sender, pushed), newest)
             state.polled[sender] = pushed.clone()
             arrivals[sender] = arrival._replace(payload=(widen(model, state.x) * weight, weight))

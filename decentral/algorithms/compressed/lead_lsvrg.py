@@ -42,7 +42,7 @@ from decentral.seeding import build_turn_generator
 class AnchoredState(LEADState):
     anchor: Tensor  # (d,) A
     full_gradient: Tensor  # (d,) F'(A)
-    has_anchor: bool = False  # not told by the round: a node that comes back begins in a later one
+    has_anchor: bool = False  # not told by the round: a node that rejoins begins in a later one
 
 
 @dataclass(frozen=True, kw_only=True)

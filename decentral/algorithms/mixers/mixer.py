@@ -99,7 +99,7 @@ class Mixer(ABC):
         """Prepare the state, which may come from a checkpoint, for a further segment of an asynchronous run."""
 
     def come_back(self, state: Any) -> None:  # noqa: B027
-        """Drop from the state of a node that comes back what the others have given up meanwhile."""
+        """Drop from the state of a node that rejoins what the others have given up meanwhile."""
 
     def follow_jump(self, state: Any) -> None:  # noqa: B027
         """Adapt the state of an asynchronous mixer to other weights in x: loaded ones, or a neighbor's."""

@@ -1,6 +1,6 @@
 """The base class of methods that aggregate by a rule, and that simulated Byzantine nodes can attack.
 
-They do not survive failures: a node that comes back takes one neighbor's model unchecked, which may be a Byzantine
+They do not survive failures: a node that rejoins takes one neighbor's model unchecked, which may be a Byzantine
 node's.
 """
 

@@ -1,4 +1,4 @@
-"""Allocates main memory for the shadow, the snapshots and the messages of asynchronous streams.
+"""Allocates CPU memory for the shadow, the snapshots and the messages of asynchronous streams.
 
 The shadow (`shadow.py`) is the copy of the model that exchanges read, and a snapshot is a fresh copy of one fragment.
 Vectors that last come from `create_zeros` or `copy_to_host`. Those that each exchange needs come from a `VectorPool`.
@@ -18,7 +18,7 @@ LEAST_BYTES = 1 << 15
 
 
 def copy_to_host(x: Tensor) -> Tensor:
-    """Return a copy of `x: (d,)` in main memory, in float32 at least."""
+    """Return a copy of `x: (d,)` in CPU memory, in float32 at least."""
     return create_zeros(len(x), torch.promote_types(x.dtype, torch.float32)).copy_(x)
 
 

@@ -41,7 +41,7 @@ class BatchRunner(NamedTuple):
             await self._run_stage(stage, batch, has_more=index < last_post)
 
     async def _run_stage(self, stage: Stage, batch: Batch, *, has_more: bool) -> None:
-        """Perform a stage of a batch. A node that was left out when the batch began has no part in it."""
+        """Perform a stage of a batch. A node that was evicted when the batch began has no part in it."""
         if not batch or (stage is not Stage.OFFER and batch[0].number not in self.state.flights):
             if stage is not Stage.FINISH or self.repairs_references:
                 await NO_MESSAGES

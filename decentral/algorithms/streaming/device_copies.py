@@ -1,10 +1,10 @@
-"""Copies snapshots from the model to main memory, and adds changes to the model, for the shadow of streams.
+"""Copies snapshots from the model to CPU memory, and adds changes to the model, for the shadow of streams.
 
 Only the node's own thread calls this. In this file a stream is a CUDA stream. On a GPU both directions lead through a
 slot of a small buffer, since the training's next kernel may use the model while the slow copy is under way:
 
-    a change       main memory --side stream--> slot --computation's stream--> added to the model
-    a snapshot     model --computation's stream--> slot --side stream--> main memory
+    a change       CPU memory --side stream--> slot --computation's stream--> added to the model
+    a snapshot     model --computation's stream--> slot --side stream--> CPU memory
 
 Events order the two streams, so the host waits for neither. The GPU waits for its bus only in a step that moves more
 than the buffer holds.
@@ -34,7 +34,7 @@ class CopyEvent(Protocol):
 
 
 class Move(NamedTuple):
-    """Two jobs for one vector in main memory: add it to a part of the model, then fill it with a snapshot."""
+    """Two jobs for one vector in CPU memory: add it to a part of the model, then fill it with a snapshot."""
 
     memory: Tensor  # (n,)
     changed: Tensor | None  # the view of the model to which `memory` is added, if any
@@ -42,7 +42,7 @@ class Move(NamedTuple):
 
 
 class DirectCopies:
-    """Copies that are complete when the call returns: in main memory, in a simulator, and on other accelerators."""
+    """Copies that are complete when the call returns: in CPU memory, in a simulator, and on other accelerators."""
 
     def perform_(self, moves: Sequence[Move]) -> list[CopyEvent | None]:
         """Perform the moves in order. No move may fetch a fragment that a later one changes.
@@ -87,7 +87,7 @@ class GPUCopies:
         buffer.record_stream(self._side)  # or torch could give it away while a copy is under way
         allocated = _record_event(torch.cuda.current_stream(x.device))
         self._slots = deque(_Slot(memory, allocated) for memory in buffer)
-        # Vectors in main memory that a copy still uses. The reference keeps their pool from giving them out again.
+        # Vectors in CPU memory that a copy still uses. The reference keeps their pool from giving them out again.
         self._in_use: deque[tuple[CopyEvent, Tensor]] = deque()
         finalize(self, _wait_for_copies, self._side, self._in_use).atexit = False
 
@@ -125,7 +125,7 @@ class GPUCopies:
         return slot
 
     def _copy_aside(self, target: Tensor, source: Tensor, on_host: Tensor) -> Any:
-        """Begin a copy on the side stream, and return its event. `on_host` is whichever tensor is in main memory."""
+        """Begin a copy on the side stream, and return its event. `on_host` is whichever tensor is in CPU memory."""
         with torch.cuda.stream(self._side):
             target.copy_(source, non_blocking=True)
         done = _record_event(self._side)
@@ -136,7 +136,7 @@ class GPUCopies:
 
 
 def _wait_for_copies(side: Any, in_use: deque[tuple[CopyEvent, Tensor]]) -> None:
-    """Wait for all copies, then release their main memory. It runs when a `GPUCopies` is garbage collected."""
+    """Wait for all copies, then release their CPU memory. It runs when a `GPUCopies` is garbage collected."""
     side.synchronize()
     in_use.clear()
 

@@ -12,7 +12,7 @@ from decentral.algorithms.streaming.state import StreamsState
 
 
 def adopt_state(state: StreamsState, parts: Sequence[slice]) -> None:
-    """Move a state to main memory, and convert it to the fragments `parts`. Nothing may be in flight."""
+    """Move a state to CPU memory, and convert it to the fragments `parts`. Nothing may be in flight."""
     _move_to_host(state)
     length = parts[0].stop
     if state.fragment not in (0, length):
@@ -34,7 +34,7 @@ def _fits(state: StreamsState, parts: Sequence[slice]) -> bool:
 
 
 def _move_to_host(state: StreamsState) -> None:
-    """Move the state's vectors to main memory. Release 0.2 kept them on the model's device, and so may loading."""
+    """Move the state's vectors to CPU memory. Release 0.2 kept them on the model's device, and so may loading."""
     if (momentum := state.momentum) is not None:
         momentum.anchor = momentum.anchor.cpu()
         momentum.velocity = None if momentum.velocity is None else momentum.velocity.cpu()

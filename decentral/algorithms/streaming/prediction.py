@@ -14,7 +14,7 @@ from decentral.interface.processor import PassConditions, PassPrediction
 
 
 def count_host_vectors(mixer: StreamMixer, node: int, size: int, window: int) -> float:
-    """Return the main memory that a node's streams take, as a multiple of a float32 model of `size` numbers.
+    """Return the CPU memory that a node's streams take, as a multiple of a float32 model of `size` numbers.
 
     It is the sum of four parts:
 

@@ -157,7 +157,7 @@ class ScheduledStreams(StreamMixer):
             self._set_pace(state, x, peer, pace, turn + 1)
 
     async def _begin_turn(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
-        if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
+        if turn != state.next_turn:  # the node was evicted, and may have a neighbor's model now
             for flight in state.flights.values():
                 if flight.ticket is not None:
                     await peer.collect(flight.ticket)

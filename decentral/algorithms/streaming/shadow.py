@@ -1,4 +1,4 @@
-"""The shadow: what the threads of asynchronous streams read in place of the model, in main memory.
+"""The shadow: what the threads of asynchronous streams read in place of the model, in CPU memory.
 
 At the end of a step, the node's own thread adds the pending changes to the model, and copies the fragments that are due
 into the shadow. Such a copy is a snapshot, and an exchange takes it. To save memory, the same vector then holds the
@@ -44,7 +44,7 @@ class _Snapshot(NamedTuple):
 
 
 class Shadow(Transient):
-    """The model of one node in main memory, as of its recent steps.
+    """The model of one node in CPU memory, as of its recent steps.
 
     Only the node's own thread may call the methods that take `x`. Their argument `pending` has, by fragment, the
     changes `(n,)` that exchanges have brought and that the model has yet to get.

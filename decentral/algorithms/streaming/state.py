@@ -1,4 +1,4 @@
-"""The state of one node of asynchronous streams, all of it in main memory.
+"""The state of one node of asynchronous streams, all of it in CPU memory.
 
 The node's own thread and the responder's threads both change it, one at a time. Checkpoints store these classes and
 fields by name. Between two segments of a run, no fragment is in flight.

@@ -1,7 +1,7 @@
 """`StreamingNode` has the data of one node of asynchronous streams, and the steps that owners and members share.
 
 These steps take a snapshot, encode it, queue packets, and record the change that an exchange brings. They run in
-whichever thread holds the driver's lock, and so use the shadow, a copy in main memory, in place of the model.
+whichever thread holds the driver's lock, and so use the shadow, a copy in CPU memory, in place of the model.
 """
 
 from collections.abc import Collection, Mapping, Sequence

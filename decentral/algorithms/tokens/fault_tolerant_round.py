@@ -11,7 +11,7 @@
   newest that left. The node with the newest backup restores the token, in the next generation, and hosts it: a hop to
   a dead node becomes a stay. So tokens that had been passed on are not doubled, and tokens that had not arrived are
   not lost. If both ends of a link report, the sender restores what was lost between them.
-- A node comes back without tokens. Both ends leave a new link unused for one round, which cannot end before the tokens
+- A node rejoins without tokens. Both ends leave a new link unused for one round, which cannot end before the tokens
   of the dead process are restored. Then they flood the news of the link, which voids the reports about the one before,
   and tell each other all that they know of other links.
 - Nodes refuse tokens, backups and notices of an older generation than they know.
@@ -66,7 +66,7 @@ class FaultTolerantRound(TokenRound):
 
     Raises:
         LostNeighborError: the living nodes are no longer connected, or a token and all its backups were lost.
-        ExcludedNodeError: this node has come back, and lost its link before it could use it.
+        ExcludedNodeError: this node has rejoined, and lost its link before it could use it.
     """
 
     def __init__(self, method: FaultTolerantMethod, state: TokenState, peer: Peer) -> None:

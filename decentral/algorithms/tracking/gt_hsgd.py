@@ -33,7 +33,7 @@ from decentral.interface.peer import LossAndGradient, Peer
 class HybridState(TrackingState):
     estimate: Tensor  # (d,) v
     previous: Tensor  # (d,) the model whose gradient v estimates
-    has_estimate: bool = False  # not told by the round: a node that comes back begins in a later one
+    has_estimate: bool = False  # not told by the round: a node that rejoins begins in a later one
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -182,7 +182,7 @@ class Factorization:
 
     def expand(self, sent: Tensor, right: Tensor) -> Tensor:
         """Overwrite the gradients by the mean, and return them; given what `project` has sent, and its mean."""
-        # In new memory, since a product in main memory may round by the addresses of its operands.
+        # In new memory, since a product in CPU memory may round by the addresses of its operands.
         sent, right = (each.view_as(self._right) * self._scales for each in (sent, right))
         self._right.copy_(right)
         self.errors.baddbmm_(*self._order_factors(sent), alpha=-1)

@@ -9,7 +9,7 @@ all nodes find the same one of these signs:
     its gradient has scattered zeros, and those are the same on all nodes
 
 A wrong guess costs only these bits. But a search waits for the GPU. So a node searches a parameter in its first step
-and when its hooks change, and in main memory also when the zeros among its weights do.
+and when its hooks change, and in CPU memory also when the zeros among its weights do.
 """
 
 from collections.abc import Callable

@@ -119,7 +119,7 @@ class TreeMemory:
         return joined
 
     def _offload(self, storages: set[int]) -> None:
-        """Move the errors in some storages to main memory, so that a GPU does not hold them beside their new places."""
+        """Move the errors in some storages to CPU memory, so that a GPU does not hold them beside their new places."""
         for number, error in self.errors.items() if storages else ():
             if error.untyped_storage().data_ptr() in storages:
                 self.errors[number] = error.cpu()
@@ -138,7 +138,7 @@ class TreeMemory:
             setattr(self, each.name, getattr(earlier, each.name))
 
     def copy_errors(self) -> dict[int, Tensor]:
-        """Return copies of the errors that the next step will use, in main memory; zeros after a non-finite step."""
+        """Return copies of the errors that the next step will use, in CPU memory; zeros after a non-finite step."""
         errors = {number: error.to("cpu", copy=True) for number, error in self.errors.items()}
         if self.step in self.nonfinite.tolist():
             for error in errors.values():

@@ -206,7 +206,7 @@ def format_report(entries: Entries, world: World) -> str:
 def parse_reports(reports: Iterable[str | bytes]) -> Entries:
     """Merge the ranks' reports from `format_report` into the entries of a manifest.
 
-    Several ranks may report the file of evaluations. The longest version is kept, because a rank that came back after a
+    Several ranks may report the file of evaluations. The longest version is kept, because a rank that rejoined after a
     failure may lack some evaluations.
     """
     files = [

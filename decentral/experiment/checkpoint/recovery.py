@@ -117,7 +117,7 @@ class Recovery:
 
     def _check_undamaged(self, manifest: Manifest, lost: Sequence[str]) -> None:
         """Raise ConfigError if a lost file exists on this disk, but with other content than the manifest lists."""
-        # A host that had just come back has other evaluations than the manifest lists, without any damage.
+        # A host that had just rejoined has other evaluations than the manifest lists, without any damage.
         # So the evaluations are checked only if no other file is lost.
         node_files = [name for name in lost if name != METRICS_FILE]
         for name in node_files or lost:

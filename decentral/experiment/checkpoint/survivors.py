@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from time import monotonic, sleep
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.experiment.checkpoint.checkpointers import Checkpointer, format_report, parse_reports
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.loops.segments import SnapshotFunction
@@ -73,7 +73,7 @@ class SurvivorCheckpointer(Checkpointer):
             reports, self._intents = pool(self._driver, contents, self._world.transport.connect_timeout_s)
         except ExcludedNodeError:
             return  # the other nodes complete the checkpoint without this node
-        except LostMeetingError as error:
+        except LostBarrierError as error:
             warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
             return
         if self.policy.needs_all_nodes and len(reports) < self._world.size:

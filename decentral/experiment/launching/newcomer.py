@@ -15,7 +15,7 @@ from decentral.experiment.launching.running_job import RunningJob, parse_job_add
 from decentral.experiment.launching.supervised_experiment import OneOfSeveral, adopt_job, explain_ended_job, receive_job
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface
+from decentral.runtime.launch.rendezvous.store_rendezvous import get_named_interface
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.newcomers import find_job
@@ -32,7 +32,7 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
         node: the node to run; None for any missing node.
 
     Raises:
-        ConfigError: the job is over or has another secret, or the node is not missing or cannot come back.
+        ConfigError: the job is over or has another secret, or the node is not missing or cannot rejoin.
         JobFailedError: the node or the job failed.
     """
     if parse_job_address(run):

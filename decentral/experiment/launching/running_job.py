@@ -105,7 +105,7 @@ def add_addresses(folder: Path, addresses: list[Address]) -> None:
 
 
 def advise_join(experiment: Experiment, folder: Path) -> str:
-    """Return advice on how to bring back a lost node; an empty string if the method's nodes cannot come back."""
+    """Return advice on how to bring back a lost node; an empty string if the method's nodes cannot rejoin."""
     return f"it can rejoin with `decentral join {shlex.quote(str(folder))}`" if can_return(experiment) else ""
 
 

@@ -12,7 +12,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation
 from decentral.experiment.loops.asynchronous_rank import RankTraining
 from decentral.experiment.loops.asynchronous_simulation import SimulatedTraining
@@ -25,7 +25,7 @@ from decentral.primitives.weighted_sum import warm_up
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.emulation.paced_links import Pacer
 
-MAX_FAILED_MEETINGS = 3
+MAX_FAILED_BARRIERS = 3
 """After the nodes have failed to meet at the end of this many segments in a row, the run ends without evaluations."""
 
 
@@ -94,18 +94,18 @@ def train_asynchronously(
             with suppress(ExcludedNodeError):
                 first_rank.save(end_segment, snapshots)
 
-    if not first_rank.decide(driver.is_left_out):
+    if not first_rank.decide(driver.is_evicted):
         with suppress(ExcludedNodeError):
             _try_to_meet(begin, on_skip)
             first_rank.save(segments.begin, snapshots)
-    failed_meetings = 0  # since the last meeting that succeeded
-    while failed_meetings or first_rank.decide(driver.is_left_out or not run.is_over):
+    failed_barriers = 0  # since the last barrier that succeeded
+    while failed_barriers or first_rank.decide(driver.is_evicted or not run.is_over):
         if _try_to_meet(run_segment, on_skip):
-            failed_meetings = 0
+            failed_barriers = 0
             continue
-        failed_meetings += 1
+        failed_barriers += 1
         segments.number += 1
-        if failed_meetings == MAX_FAILED_MEETINGS:
+        if failed_barriers == MAX_FAILED_BARRIERS:
             run.finish_unmeasured()
             break
     return hosted.read_models(nodes)
@@ -115,7 +115,7 @@ def _try_to_meet(meet: Callable[[], None], on_skip: Callable[[str], None]) -> bo
     """Call `meet`, which needs all nodes; if they fail to meet, tell `on_skip` why and return False."""
     try:
         meet()
-    except LostMeetingError as error:
+    except LostBarrierError as error:
         on_skip(str(error))
         return False
     return True

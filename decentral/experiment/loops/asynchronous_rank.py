@@ -5,7 +5,7 @@ due rows at the end of each gradient and each wait, before the method uses the r
 the model as it was at the row's time.
 
 Now and then the nodes meet to evaluate their copies, which ends a segment. The clock runs until the last message has
-arrived, so that none travels for free. To keep that cost small, meetings are seldom, and slow nodes stop first.
+arrived, so that none travels for free. To keep that cost small, barriers are seldom, and slow nodes stop first.
 
 All ranks of a node run the segments. The first alone requests a stop, copies the model, and decides by its clock.
 """
@@ -19,7 +19,7 @@ from math import inf
 from statistics import fmean
 from typing import Any
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation, ModelSnapshot
 from decentral.experiment.loops.asynchronous_training import AsynchronousTraining
 from decentral.experiment.loops.hosted_rank import HostedRank
@@ -31,12 +31,12 @@ from decentral.runtime.drivers.asynchronous import TimeOverError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 
-MEETING_EVERY_S = 5.0
+BARRIER_EVERY_S = 5.0
 """Seconds of training after which nodes meet even though they have room for more snapshots."""
-COMPARED_MEETING_EVERY_S = 60.0
-"""The same in a comparison, where an early meeting would be a large part of the time to the target."""
+COMPARED_BARRIER_EVERY_S = 60.0
+"""The same in a comparison, where an early barrier would be a large part of the time to the target."""
 MAX_WAITING_SHARE = 0.02
-"""After a meeting, nodes train until their wait for it is at most this share of the time since."""
+"""After a barrier, nodes train until their wait for it is at most this share of the time since."""
 MAX_SNAPSHOTS = 12
 """How many snapshots a node keeps, unless its model is small."""
 SMALL_BYTES = 32_000_000
@@ -62,7 +62,7 @@ class KeptSnapshots:
 
     @property
     def is_filling(self) -> bool:
-        """Whether it is time to call a meeting; the room that is left lasts while slow nodes end their steps."""
+        """Whether it is time to request a barrier; the room that is left lasts while slow nodes end their steps."""
         return self.stride > 1 or 3 * len(self.by_row) >= 2 * self._capacity
 
     def add(self, seconds: Mapping[int, float], copy_node: Callable[[], ModelSnapshot]) -> None:
@@ -106,14 +106,14 @@ class RankTraining(AsynchronousTraining):
         ((self._number, self._node),) = self._nodes.items()
         self._first_rank = self._hosted.first_rank
         self._reporter = self._driver.coordination.reporter
-        self._meeting_every_s = COMPARED_MEETING_EVERY_S if is_compared else MEETING_EVERY_S
+        self._barrier_every_s = COMPARED_BARRIER_EVERY_S if is_compared else BARRIER_EVERY_S
         self._kept = KeptSnapshots(model_bytes)
         self._seen_rows: deque[tuple[int, float]] = deque()  # rows that the reporter has found due, and when
         self._idle_snapshot: ModelSnapshot | None = None  # stands for a node of several ranks while it serves
         self._has_begun = False  # whether this process has begun a segment
-        self._mean_steps = 0.0  # of the nodes at their last meeting
-        self._stopped_s: float | None = None  # when the node stopped for a meeting, if it has in this segment
-        self._earliest_meeting_s = 0.0
+        self._mean_steps = 0.0  # of the nodes at their last barrier
+        self._stopped_s: float | None = None  # when the node stopped for a barrier, if it has in this segment
+        self._earliest_barrier_s = 0.0
         self._warnings: set[str] = set()
 
     def run_segment(self) -> bool:
@@ -128,7 +128,7 @@ class RankTraining(AsynchronousTraining):
                 self._serve()
         finally:
             self.elapsed_s = driver.now_s()
-        if self._first_rank.decide(driver.is_left_out):
+        if self._first_rank.decide(driver.is_evicted):
             return False
         self.elapsed_s = max([driver.quiet_s, *(snapshot.seconds for snapshot in self._kept.by_row.values())])
         if self._reporter.has_ended and not self._segments.is_requested():
@@ -136,9 +136,9 @@ class RankTraining(AsynchronousTraining):
         return True
 
     def _begin_together(self) -> None:
-        if not self._driver.is_left_out:
+        if not self._driver.is_evicted:
             self._begin_segment()
-            with suppress(ExcludedNodeError, LostMeetingError):
+            with suppress(ExcludedNodeError, LostBarrierError):
                 self._driver.gather({self._number: [0.0]})  # all clocks start together
 
     @contextmanager
@@ -150,13 +150,13 @@ class RankTraining(AsynchronousTraining):
             self._reporter.follow("rows", None)
 
     def finish_unmeasured(self) -> None:
-        self._earliest_meeting_s = inf
+        self._earliest_barrier_s = inf
         super().finish_unmeasured()
 
     def _prepare_step(self) -> None:
         """Rejoin, start a segment and take snapshots, as far as that is due before a step."""
         node = self._node
-        if self._hosted.prepare(node):  # the node has come back, with a neighbor's progress
+        if self._hosted.prepare(node):  # the node has rejoined, with a neighbor's progress
             self._segments.number = node.segment
             self._ended_s[self._number] = node.elapsed_s
         if not node.is_in_segment:
@@ -169,7 +169,7 @@ class RankTraining(AsynchronousTraining):
             self._seen_rows.clear()
             coordination = self._driver.coordination
             self._stop = AsynchronousStop(coordination, f"segment {node.segment}", node.round, slowest_first=True)
-            # A node that has come back knows the others' row, and not their steps.
+            # A node that has rejoined knows the others' row, and not their steps.
             known = max(int(self._mean_steps), self._row * self._schedule.evaluate_every)
             self._job_step = coordination.open_job_step(node.segment, known)
         self._take_due_snapshots()
@@ -178,7 +178,7 @@ class RankTraining(AsynchronousTraining):
         node = self._node
         decide = self._first_rank.decide
         with suppress(TimeOverError):
-            while decide(self._has_step(node, self._driver.now_s()) and not self._stop_for_meeting()):
+            while decide(self._has_step(node, self._driver.now_s()) and not self._stop_for_barrier()):
                 self._schedule.on_round(node.round)
                 loss = self._hosted.run_step()
                 self._record_step(self._number, loss, decide(self._driver.now_s()))  # the rate may follow this time
@@ -192,22 +192,22 @@ class RankTraining(AsynchronousTraining):
         with suppress(ExcludedNodeError):
             self._hosted.replica.drain()
 
-    def _stop_for_meeting(self) -> bool:
-        """Request a meeting if there is a reason; return whether the node stops for one now."""
-        if self._earliest_meeting_s == inf:
+    def _stop_for_barrier(self) -> bool:
+        """Request a barrier if there is a reason; return whether the node stops for one now."""
+        if self._earliest_barrier_s == inf:
             return False
         now_s = self._driver.now_s()
-        if self._wants_meeting(now_s):
+        if self._wants_barrier(now_s):
             self._stop.request(self._node.round)
         if self._stop.is_due(self._node.round):
             self._stopped_s = now_s
         return self._stopped_s is not None
 
-    def _wants_meeting(self, now_s: float) -> bool:
-        if not self._kept.by_row or now_s < self._earliest_meeting_s:
+    def _wants_barrier(self, now_s: float) -> bool:
+        if not self._kept.by_row or now_s < self._earliest_barrier_s:
             return False
-        to_nearest_meeting_s = min(now_s - self._node.elapsed_s, self._segment_end_s - now_s)
-        return self._kept.is_filling or to_nearest_meeting_s >= self._meeting_every_s
+        to_nearest_barrier_s = min(now_s - self._node.elapsed_s, self._segment_end_s - now_s)
+        return self._kept.is_filling or to_nearest_barrier_s >= self._barrier_every_s
 
     def _look_for_rows(self) -> float:
         """In the reporter's thread, note when the job's steps reach a new row; return a tenth of a row's seconds."""
@@ -275,7 +275,7 @@ class RankTraining(AsynchronousTraining):
         report = [min(kept.by_row, default=due_row + 1), kept.stride, waited_s]
         first_rows, strides, waits_s = self._gather_columns({self._number: report})
         mean_wait_s = fmean([wait_s for wait_s in waits_s if wait_s] or [0.0])
-        self._earliest_meeting_s = self.elapsed_s + mean_wait_s / MAX_WAITING_SHARE
+        self._earliest_barrier_s = self.elapsed_s + mean_wait_s / MAX_WAITING_SHARE
         if max(strides) > 1:
             key = "evaluate_every_s" if self.is_timed else "evaluate_every"
             self._warn_once(f"some evaluations are skipped, since nodes would have to wait for them; increase `{key}`")

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.errors import LostMeetingError
+from decentral.errors import LostBarrierError
 from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation
 from decentral.experiment.loops.loop import TrainingSchedule, check_finite
 from decentral.experiment.loops.segments import NodeProgress, SegmentPolicy, read_progress
@@ -57,7 +57,7 @@ class AsynchronousTraining(ABC):
 
     @property
     def is_checkpoint_due(self) -> bool:
-        """Whether the last segment has had its full length, and was not cut short by a signal or a meeting."""
+        """Whether the last segment has had its full length, and was not cut short by a signal or a barrier."""
         return self.elapsed_s >= self._segment_end_s if self.is_timed else self._slowest_steps >= self._segment_steps
 
     @property
@@ -113,7 +113,7 @@ class AsynchronousTraining(ABC):
         shared = [self.elapsed_s, self._row, self._segment_end_s, self._segment_steps]
         reports = {number: [node.round, ended_s[number], *shared] for number, node in self._nodes.items()}
         steps, ends_s, seconds, rows, segment_ends_s, segment_steps = self._gather_columns(reports)
-        # These two differ between nodes after a failed meeting, but all must agree whether a checkpoint is due.
+        # These two differ between nodes after a failed barrier, but all must agree whether a checkpoint is due.
         self._segment_end_s = min(segment_ends_s)
         self._segment_steps = int(min(segment_steps))
         self.elapsed_s = max(seconds)
@@ -158,7 +158,7 @@ class AsynchronousTraining(ABC):
             self._segment_end_s = inf
         elif every_s is None:
             self._segment_end_s = schedule.duration_s
-        elif self.is_checkpoint_due:  # a meeting does not put the next checkpoint off
+        elif self.is_checkpoint_due:  # a barrier does not put the next checkpoint off
             self._segment_end_s = min(schedule.duration_s, self.elapsed_s + every_s)
         for node in self._nodes.values():
             node.elapsed_s = self.elapsed_s
@@ -166,11 +166,11 @@ class AsynchronousTraining(ABC):
                 node.resume()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress that is handed over to a neighbor which comes back in the middle of a segment."""
+        """Return the progress that is handed over to a neighbor which rejoins in the middle of a segment."""
         return {"round": self.round, "row": self._row, "last_step": self._segment_steps, "end_s": self._segment_end_s}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Take over a neighbor's progress, as its `state_dict` returned it, when the hosted node comes back."""
+        """Take over a neighbor's progress, as its `state_dict` returned it, when the hosted node rejoins."""
         self.round = state_dict["round"]
         self._row = state_dict["row"]
         self._segment_steps = state_dict["last_step"]
@@ -179,7 +179,7 @@ class AsynchronousTraining(ABC):
     def finish_unmeasured(self) -> None:
         """Take all remaining steps without checkpoints or evaluations; for nodes that can no longer meet."""
         self._segments = SegmentPolicy()
-        with suppress(LostMeetingError):
+        with suppress(LostBarrierError):
             self.run_segment()
 
     def _has_step(self, node: Node, now_s: float) -> bool:

@@ -18,7 +18,7 @@ from decentral.errors import (
     ConfigError,
     DecentralError,
     ExcludedNodeError,
-    LostMeetingError,
+    LostBarrierError,
     LostNeighborError,
     build_error,
 )
@@ -37,7 +37,7 @@ from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 T = TypeVar("T")
 _PLACE = "the wait for its first rank"
-_RECOVERABLE = {kind.__name__: kind for kind in (ExcludedNodeError, LostMeetingError)}
+_RECOVERABLE = {kind.__name__: kind for kind in (ExcludedNodeError, LostBarrierError)}
 """Errors after which a loop goes on. Their exit code does not tell them from others."""
 
 
@@ -170,7 +170,7 @@ class HostedNodes(ABC):
         node.register_step_hook(begin_objective_step)
 
     def prepare(self, node: Node) -> bool:
-        """Get a node ready for its next step; return whether it has come back to the run, with another state."""
+        """Get a node ready for its next step; return whether it has rejoined the run, with another state."""
         return node.prepare()
 
     @abstractmethod

@@ -60,7 +60,7 @@ class TrainingSchedule:
 
 @dataclass
 class _TrainingClock:
-    """The seconds of training so far; a node that comes back after a failure takes them over from a neighbor."""
+    """The seconds of training so far; a node that rejoins after a failure takes them over from a neighbor."""
 
     seconds: float = 0.0
 
@@ -134,7 +134,7 @@ def train(
         if is_initial_evaluation_due and not has_returned:
             evaluate({})
         round = first_node.round
-        if round == schedule.rounds:  # a node may come back at the very end of the run
+        if round == schedule.rounds:  # a node may rejoin at the very end of the run
             break
         save(round)
         schedule.on_round(round)
@@ -172,7 +172,7 @@ def align_clocks_before(measure: EvaluateFunction, hosted: HostedNodes) -> Evalu
 
 
 def _prepare_all(hosted: HostedNodes, nodes: Mapping[int, Node]) -> bool:
-    """Bring back nodes that were left out, and prepare the next step; return whether this process has come back."""
+    """Bring back nodes that were evicted, and prepare the next step; return whether this process has rejoined."""
     hosted.driver.restore_nodes(nodes)
     have_returned = [hosted.prepare(node) for node in nodes.values()]  # a list, so that `any` skips no node
     return any(have_returned)

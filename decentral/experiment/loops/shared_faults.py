@@ -18,7 +18,7 @@ from decentral.runtime.launch.world import World
 def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
     """Report an error raised within the context to the other ranks, and raise it with the run's first fault.
 
-    A rank that is left out of the run reports nothing, since the other nodes go on without it.
+    A rank that is evicted reports nothing, since the other nodes go on without it.
 
     Args:
         epoch: number of the run in this job.
@@ -28,7 +28,7 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
     except PreemptedError:
         raise
     except (Exception, KeyboardInterrupt) as error:
-        if driver.is_left_out or not isinstance(error, Exception):
+        if driver.is_evicted or not isinstance(error, Exception):
             raise
         if not isinstance(error, DecentralError):
             _claim_report(world, DecentralError.exit_code)

@@ -153,7 +153,7 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
 
 @dataclass(frozen=True)
 class SharedObjective:
-    """The state of an objective that a node copies from a neighbor when it comes back into a run.
+    """The state of an objective that a node copies from a neighbor when it rejoins a run.
 
     It has the module's buffers and frozen parameters, the state of sparsity and of adaptive batch sizes, and the number
     of minibatches drawn.

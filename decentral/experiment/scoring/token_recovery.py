@@ -12,7 +12,7 @@ import torch
 
 from decentral.algorithms.tokens.token import compute_digest
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.errors import LostMeetingError
+from decentral.errors import LostBarrierError
 from decentral.experiment.loops.loop import FinalCallback
 from decentral.experiment.results.comparison import TokenLocation
 from decentral.interface.algorithm import Algorithm
@@ -32,7 +32,7 @@ def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[in
     def conclude(states: Mapping[int, Any]) -> dict[str, Any]:
         try:
             return {"tokens": _recover_and_locate(method, driver, states, peers)}
-        except LostMeetingError:
+        except LostBarrierError:
             return {}  # the evaluation that follows is skipped too, and says so
 
     return conclude if algorithm.passes_tokens and method.survive else None

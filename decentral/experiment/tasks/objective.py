@@ -305,7 +305,7 @@ class Objective:
         self._views.release()
 
     def release_gradients(self) -> None:
-        """Free the main memory of the latest step's gradients, whose values are lost.
+        """Free the CPU memory of the latest step's gradients, whose values are lost.
 
         Each gradient gets a fresh allocation, which takes up no physical memory until the next step writes to it.
         """

@@ -2,7 +2,7 @@
 
 `decentral.init` creates the session, and the public functions of `api.py` call its methods in the script's thread.
 Begin with `Session.wrap`, which puts the parts of a wrapped model together. Each wrapped model has a run number, which
-is the same on all ranks and keeps its links and its meetings apart from those of other models.
+is the same on all ranks and keeps its links and its barriers apart from those of other models.
 """
 
 import gc
@@ -271,7 +271,7 @@ class Session:
     ) -> None:
         """Give the ranks the same initial values of `part`, which is the module or its trained parameters.
 
-        With `synchronize`, each node gets the values of node 0, unless it comes back to a running job. If the ranks of
+        With `synchronize`, each node gets the values of node 0, unless it rejoins a running job. If the ranks of
         a node each hold the whole model, they get the values of the node's first rank. Warn if node 0's values replace
         a model that this rank had already trained.
         """

@@ -174,7 +174,7 @@ class WrappedModel:
         """Finish the communication that is under way, within the script's call `action`."""
         self.optimizer.loop.check_outside(action)
         with (
-            suppress(ExcludedNodeError),  # the node comes back before its next step
+            suppress(ExcludedNodeError),  # the node rejoins before its next step
             self.driver.report_activity(Activity.WAITING, f"{action}, which all ranks must call together here"),
         ):
             self.watcher.drain()

@@ -3,7 +3,7 @@
 merged_model.py    the average of all nodes, which trainers evaluate and save
 node_state.py      each node's own file in a trainer's checkpoint
 prepared_models.py models that accelerate has prepared, and that ranks would train alone
-shuffles.py        batches for each rank, without meeting the other ranks
+shuffles.py        batches for each rank, without barrier the other ranks
 strategies.py      what the two strategies for Lightning share
 lightning_progress.py  where a restarted rank of Lightning goes on
 sharding.py        FSDP2 within a node

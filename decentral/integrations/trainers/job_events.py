@@ -32,14 +32,14 @@ class JobEvents:
         self._has_stepped = False  # since the last call of `finish_step`
 
     def keep_wishes(self, call: Callable[..., Any], *positional: Any, **named: Any) -> Any:
-        """Call the callbacks for an event within a step, and keep what they wish for the next meeting."""
+        """Call the callbacks for an event within a step, and keep what they wish for the next barrier."""
         unset = [name for name in WISHES if not getattr(self._trainer.control, name)]
         control = call(*positional, **named)
         self._take_wishes(control, unset)
         return control
 
     def wish(self, name: str) -> None:
-        """Keep a wish for the next meeting, unless the last one has fulfilled it at this same step."""
+        """Keep a wish for the next barrier, unless the last one has fulfilled it at this same step."""
         if self._fulfilled.get(name) != self._trainer.state.global_step:
             self._wishes.add(name)
 
@@ -62,7 +62,7 @@ class JobEvents:
         return self.keep_wishes(call, args, state, control, **named)
 
     def finish_step(self, log_and_save: Callable[[], None]) -> None:
-        """Log, and at a meeting evaluate, save, end the epoch or stop, as any rank has wished."""
+        """Log, and at a barrier evaluate, save, end the epoch or stop, as any rank has wished."""
         if not self._has_stepped:  # the rank's own loader has ended
             return
         self._has_stepped = False

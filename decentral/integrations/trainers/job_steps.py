@@ -46,9 +46,9 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         self._step_batches = self._nodes
         self._scheduler: Any = None
         self._step = 0  # the Trainer's step, as this rank knows it
-        self._met_step = 0  # the step of the last meeting
+        self._met_step = 0  # the step of the last barrier
         self._met_job_step = 0  # the method's step at that time
-        self._end = 0  # the step of the next planned meeting
+        self._end = 0  # the step of the next planned barrier
         self._epoch = 0
         self._epoch_start = 0  # the step at which this epoch began
         self._own_steps = 0  # the steps that this node has taken
@@ -86,7 +86,7 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         self._feed.move_to(epoch, steps * accumulation, used)
 
     def take_batches(self, args: Any, state: Any, count: int) -> list[Any]:
-        """Return up to `count` batches for the next step; none if the others have made all steps up to a meeting."""
+        """Return up to `count` batches for the next step; none if the others have made all steps up to a barrier."""
         if self._part is None and not self._loop.has_ended:
             self._part = cast("Generator[int, None, None]", self._begin_part(args, state))
             self._advance()
@@ -106,7 +106,7 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
 
     @abstractmethod
     def _iterate_to_end(self, accumulation: int, optimizers: list[Any]) -> Iterator[int]:
-        """Return the passes up to the next planned meeting, for steps of `accumulation` batches."""
+        """Return the passes up to the next planned barrier, for steps of `accumulation` batches."""
 
     @property
     def _epoch_end(self) -> int:
@@ -119,11 +119,11 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
 
     @property
     def is_in_part(self) -> bool:
-        """True from a meeting's first pass to the next meeting, while the ranks are not together."""
+        """True from a barrier's first pass to the next barrier, while the ranks are not together."""
         return self._part is not None
 
     def _estimate_step(self, job_step: int) -> int:
-        """Return the Trainer's step for a step of the method. Only a meeting can tell that it has reached the end."""
+        """Return the Trainer's step for a step of the method. Only a barrier can tell that it has reached the end."""
         step = self._met_step + int(max(job_step - self._met_job_step, 0) * self._pace)
         return max(min(step, self._end - 1), self._met_step)
 
@@ -151,7 +151,7 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         """Agree on the step after a part, and decide as the Trainer does what is due there."""
         rows = self._epochs.gather("steps", [self._step, self._loop.job_step])
         shown_step = max(step for step, _ in rows)
-        job_step = min(step for _, step in rows)  # a node may come back for a later round
+        job_step = min(step for _, step in rows)  # a node may rejoin for a later round
         step = self._count_step(job_step)
         is_new = max(step, shown_step) > self._met_step
         self._step = self._met_step = state.global_step = max(step, shown_step)
@@ -169,10 +169,10 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
 
     @abstractmethod
     def _count_step(self, job_step: int) -> int:
-        """Return the Trainer's step at a meeting, given the method's step, and set `has_ended_epoch`."""
+        """Return the Trainer's step at a barrier, given the method's step, and set `has_ended_epoch`."""
 
     def begin_next_epoch(self) -> None:
-        """Go on to the next epoch, at a meeting. A checkpoint of this step then resumes there."""
+        """Go on to the next epoch, at a barrier. A checkpoint of this step then resumes there."""
         self._begin_epoch(self._epoch + 1, self._step)
 
     def _begin_epoch(self, epoch: int, start: int) -> None:
@@ -240,7 +240,7 @@ class _StepsByBatches(JobSteps):
         if not self.has_ended_epoch:
             return min(self._epoch_start + used // self._step_batches, self._end, self._epoch_end - 1)
         step = self._epoch_end if self._epoch_steps else self._epoch_start + ceil(used / self._step_batches)
-        if step > self._end:  # a planned meeting comes first, in a part without batches
+        if step > self._end:  # a planned barrier comes first, in a part without batches
             self.has_ended_epoch = False
         return min(step, self._end)
 

@@ -11,7 +11,7 @@ _DECIDING_CALLBACKS = "EarlyStopping", "ModelCheckpoint"
 
 
 class TrainerProgress:
-    """What a node that comes back takes from a neighbor beside the model: counters, schedulers and the loss scale."""
+    """What a node that rejoins takes from a neighbor beside the model: counters, schedulers and the loss scale."""
 
     def __init__(self, trainer: Any, wrapped: WrappedModel) -> None:
         self._trainer = trainer
@@ -43,7 +43,7 @@ class TrainerProgress:
             self._wrapped.watcher.prepare()
 
     def begin_batch(self) -> None:
-        """Help other nodes to come back; raise ExcludedNodeError if this one has to, for which it must start anew."""
+        """Help other nodes to rejoin; raise ExcludedNodeError if this one has to, for which it must start anew."""
         wrapped = self._wrapped
         if not wrapped.replica.node.is_prepared and (wrapped.optimizer.loop.is_behind or wrapped.watcher.prepare()):
             raise ExcludedNodeError(

@@ -54,7 +54,7 @@ class OwnPace:
         wrap_method(trainer, "get_batch_samples", self._take_batches)
         wrap_method(trainer, "training_step", self._compute_gradients)
         wrap_method(trainer, "_maybe_log_save_evaluate", self._finish_step)
-        wrap_method(trainer, "_save_checkpoint", self._save_at_meeting)
+        wrap_method(trainer, "_save_checkpoint", self._save_at_barrier)
         for name, stand_in in _EVENTS.items():
             wrap_method(trainer.callback_handler, name, partial(self._pass_event, stand_in))
 
@@ -129,7 +129,7 @@ class OwnPace:
         else:
             self._events.finish_step(partial(log_and_save, *positional, **named))
 
-    def _save_at_meeting(self, save: Any, *positional: Any, **named: Any) -> None:
+    def _save_at_barrier(self, save: Any, *positional: Any, **named: Any) -> None:
         """Save a checkpoint; if a callback calls for one where the ranks are not together, do so when they meet."""
         if self._events is not None and self.is_apart:
             self._events.wish("should_save")

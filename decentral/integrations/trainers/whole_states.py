@@ -19,7 +19,7 @@ def has_shards(model: nn.Module) -> bool:
 
 
 def _gather_state(state: Mapping[Any, Any]) -> dict[Any, Any]:
-    """Return a state dict with whole tensors in main memory at the node's first rank, and an empty one at the others.
+    """Return a state dict with whole tensors in CPU memory at the node's first rank, and an empty one at the others.
 
     All ranks of the node call this together. Tensors that were the same object, as tied weights are, stay so.
     """

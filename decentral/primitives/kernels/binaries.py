@@ -20,7 +20,7 @@ from decentral.errors import Notice
 from decentral.primitives.kernels.cache_folder import use_host_cache
 
 OPTIONS = {"enable_fp_fusion": False}
-"""No fused multiply-adds: products and sums are rounded one by one, as in main memory."""
+"""No fused multiply-adds: products and sums are rounded one by one, as in CPU memory."""
 
 
 class Signature(NamedTuple):

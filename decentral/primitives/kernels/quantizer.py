@@ -1,6 +1,6 @@
 """Kernels of the block quantizer for scales that are norms, in float32 and with codes of up to 8 bits.
 
-One kernel measures pieces of blocks, one joins them to norms, and one rounds. Sums are in float64, as in main memory,
+One kernel measures pieces of blocks, one joins them to norms, and one rounds. Sums are in float64, as in CPU memory,
 but in another order, so about one norm in 10^7 differs. A message has its norms, so all nodes decode the same bits.
 """
 

@@ -167,7 +167,7 @@ def _sweep(
         if NAMES[i] == "scale":
             target = source * factors[i]
         elif NAMES[i] == "add_":
-            target = tl.fma(source, factors[i], target)  # rounded once, as in main memory
+            target = tl.fma(source, factors[i], target)  # rounded once, as in CPU memory
         elif NAMES[i] == "encode":
             write_blocks(runs[STARTS[i]], target - source, first, size, BITS[i], N)
         elif NAMES[i] == "add_decoded_":

@@ -27,7 +27,7 @@ _QUADS = np.empty(0, np.uint32)
 
 
 def are_flat(first: Tensor, *others: Tensor | None) -> bool:
-    """Return whether loops take these vectors: contiguous, in main memory, and all of float32 or all of float64."""
+    """Return whether loops take these vectors: contiguous, in CPU memory, and all of float32 or all of float64."""
     dtype = first.dtype
     if dtype not in NUMBER_TYPES:
         return False

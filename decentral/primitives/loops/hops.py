@@ -1,4 +1,4 @@
-"""Encodes and decodes the pieces of a bucket in main memory, a tile at a time. `hops.py` has the equations."""
+"""Encodes and decodes the pieces of a bucket in CPU memory, a tile at a time. `hops.py` has the equations."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The norms of a bucket's gradients in main memory. Each row is read twice, the second time from the cache."""
+"""The norms of a bucket's gradients in CPU memory. Each row is read twice, the second time from the cache."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Runs a sweep in main memory: one loop takes each tile of all vectors through a table of operations.
+"""Runs a sweep in CPU memory: one loop takes each tile of all vectors through a table of operations.
 
 So each vector is read and written once, and all sequences of operations share one compilation. A simulation runs
 thousands of small sweeps in a step, so all that depends only on the outline is cached.

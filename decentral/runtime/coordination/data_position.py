@@ -9,7 +9,7 @@ claim the same batch, at least one sees that, and withdraws. Only a replica, at 
 let both keep a batch.
 
 Nodes that take the same steps would all claim the last gap at the same moment, so they keep to their shares. At a
-meeting, nodes can `deal` the unused batches out as new shares. That also frees what a failed node has claimed.
+barrier, nodes can `deal` the unused batches out as new shares. That also frees what a failed node has claimed.
 """
 
 import json

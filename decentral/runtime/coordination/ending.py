@@ -130,7 +130,7 @@ class Ending:
         return {(int(rank), int(version)) for rank, version in map(str.split, lines)}
 
     def report_last_step(self) -> None:
-        """Record that the job takes no further step, so that ranks which try to come back give up."""
+        """Record that the job takes no further step, so that ranks which try to rejoin give up."""
         self._store.set(self._prefix + "over", "1")
 
     def is_training_over(self) -> bool:
@@ -155,7 +155,7 @@ class Ending:
         return None if saver is None or self.read_exit(int(saver)).fate is Fate.FINISHED else int(saver)
 
     def offer_last_model(self, offer: str) -> None:
-        """Publish where a rank that comes back too late can fetch the job's last model."""
+        """Publish where a rank that rejoins too late can fetch the job's last model."""
         self._store.set(self._prefix + "last model", offer)
 
     def find_last_model(self) -> str | None:

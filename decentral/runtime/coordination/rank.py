@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
-from decentral.runtime.coordination import meeting as meetings
+from decentral.runtime.coordination import barrier as barriers
+from decentral.runtime.coordination.barrier import Absence, Barrier, Members, Outcome, Place
 from decentral.runtime.coordination.data_position import DataPosition
 from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd
-from decentral.runtime.coordination.meeting import Absence, Meeting, Members, Outcome, Place
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.waits import attend, poll
 from decentral.runtime.transport.store.errors import StoreError
@@ -23,11 +23,11 @@ from decentral.runtime.transport.store.operations import add_prefix, decide, rea
 T = TypeVar("T")
 
 SAME_NUMBER = "take the same number of steps on every rank, or call decentral.finish_steps(model) after the last one"
-_LEARNING_S = 15.0  # for which a node that is left out waits for the outcome of the others' meeting
+_LEARNING_S = 15.0  # for which a node that is evicted waits for the outcome of the others' barrier
 
 
 class Coordination:
-    """Meetings and decisions of one rank in one run. The methods raise StoreError if the store is gone.
+    """Barriers and decisions of one rank in one run. The methods raise StoreError if the store is gone.
 
     A rank meets its counterparts, the ranks with the same index in the other nodes. Decisions hold for all ranks.
 
@@ -43,10 +43,10 @@ class Coordination:
         self.ending = ending
         self.members = members
         self._node = reporter.node
-        self._open_numbers: dict[str, int] = {}  # by repeated place, the first meeting that may be open
+        self._open_numbers: dict[str, int] = {}  # by repeated place, the first barrier that may be open
 
-    def open_meeting(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Meeting:
-        """Return a meeting for a caller that has other work while it waits; it advances the meeting within `attend`.
+    def open_barrier(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Barrier:
+        """Return a barrier for a caller that has other work while it waits; it advances the barrier within `attend`.
 
         Args:
             among: the nodes that meet; by default all.
@@ -54,19 +54,19 @@ class Coordination:
         members = self.members
         if among is not None:
             members = members._replace(list_living=lambda: _select(self.members.list_living(), among))
-        return Meeting(self.reports, self._node, members, place, value, self._open_numbers.get(place.name, 0))
+        return Barrier(self.reports, self._node, members, place, value, self._open_numbers.get(place.name, 0))
 
     def meet(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Outcome:
-        """Wait for the other nodes at a place, by the rule of `meeting.py`; the arguments are as for `open_meeting`.
+        """Wait for the other nodes at a place, by the rule of `barrier.py`; the arguments are as for `open_barrier`.
 
         Raises:
             LostNeighborError: the error of some rank has ended the job meanwhile.
         """
-        meeting = self.open_meeting(place, value, among)
-        with self.attend(meeting) as while_waiting:
-            outcome = attend(meeting, while_waiting)
+        barrier = self.open_barrier(place, value, among)
+        with self.attend(barrier) as while_waiting:
+            outcome = attend(barrier, while_waiting)
         if place.is_repeated:
-            self._open_numbers[place.name] = meeting.number
+            self._open_numbers[place.name] = barrier.number
         return outcome
 
     def meet_if_all_come(self, place: Place, value: Any = None) -> dict[int, Any] | None:
@@ -81,7 +81,7 @@ class Coordination:
         return outcome.values if outcome.is_complete else None
 
     def meet_or_learn(self, place: Place, value: Any = None) -> dict[int, Any]:
-        """Return the values of the living nodes at a place, also to a node that is left out or comes later.
+        """Return the values of the living nodes at a place, also to a node that is evicted or comes later.
 
         A node that hears nothing of the others gets its own value alone.
 
@@ -93,14 +93,14 @@ class Coordination:
             if outcome.absence is not Absence.LOST:
                 self.require_all(place, outcome)
                 return outcome.values
-            meeting = self.open_meeting(place)
-            poll(lambda: meeting.read_outcome() is not None, _LEARNING_S)
-            return (meeting.read_outcome() or outcome).values
+            barrier = self.open_barrier(place)
+            poll(lambda: barrier.read_outcome() is not None, _LEARNING_S)
+            return (barrier.read_outcome() or outcome).values
         return {self._node: value}
 
     @contextmanager
-    def attend(self, meeting: Meeting, *, asks_at_once: bool = False) -> Iterator[Callable[[Meeting], None]]:
-        """Yield a function to call while a meeting is open. It raises LostNeighborError if the job has failed.
+    def attend(self, barrier: Barrier, *, asks_at_once: bool = False) -> Iterator[Callable[[Barrier], None]]:
+        """Yield a function to call while a barrier is open. It raises LostNeighborError if the job has failed.
 
         Args:
             asks_at_once: whether to ask the absent ranks for fresh reports at the first call, and not after `LOOK_S`.
@@ -108,19 +108,19 @@ class Coordination:
         is_asking = False
         checked_s = -inf if asks_at_once else 0.0
 
-        def while_waiting(_: Meeting) -> None:
+        def while_waiting(_: Barrier) -> None:
             nonlocal is_asking, checked_s
-            if meeting.waited_s < checked_s + meetings.LOOK_S:
+            if barrier.waited_s < checked_s + barriers.LOOK_S:
                 return
-            checked_s = meeting.waited_s
+            checked_s = barrier.waited_s
             if not is_asking:
                 is_asking = True
                 self.reports.count_waiting(1)
             if (failure := self.ending.find_failure()) is not None:
-                raise LostNeighborError(f"{self._describe_wait(meeting.place)}, but {failure.text}")
+                raise LostNeighborError(f"{self._describe_wait(barrier.place)}, but {failure.text}")
 
         try:
-            with self.reporter.wait_in(meeting):
+            with self.reporter.wait_in(barrier):
                 yield while_waiting
         finally:
             if is_asking:
@@ -131,7 +131,7 @@ class Coordination:
         return f"node {self._node} is waiting in {place.call} for all other nodes"
 
     def require_all(self, place: Place, outcome: Outcome) -> None:
-        """Raise LostNeighborError, with the reason and a remedy, unless a meeting is complete."""
+        """Raise LostNeighborError, with the reason and a remedy, unless a barrier is complete."""
         if outcome.is_complete:
             return
         absent = f"node {outcome.absent}"

@@ -1,6 +1,6 @@
 """The one thread by which a rank keeps the others informed, so that no step waits for the job's store.
 
-It sends the rank's report about once a second, and sooner if the rank is held up while another waits in a meeting. It
+It sends the rank's report about once a second, and sooner if the rank is held up while another waits in a barrier. It
 also updates the count of the job's steps, follows requests to stop, and tells the user of long waits. The training
 thread updates the report's fields as it steps.
 """
@@ -16,10 +16,10 @@ from time import monotonic, monotonic_ns
 from typing import NamedTuple
 
 from decentral.patches.collective_count import count_collectives
-from decentral.runtime.coordination import meeting as meetings
+from decentral.runtime.coordination import barrier as barriers
 from decentral.runtime.coordination import waits
+from decentral.runtime.coordination.barrier import Barrier
 from decentral.runtime.coordination.job_step import JobStep
-from decentral.runtime.coordination.meeting import Meeting
 from decentral.runtime.coordination.reports import Activity, Position, Report, Reports
 from decentral.runtime.coordination.waits import LongWaits
 from decentral.runtime.health.announcements import Announcements
@@ -70,7 +70,7 @@ class Reporter:
         periodic_tasks: functions that the reporter's thread calls before each periodic report; they may use the store.
         wants_statistics: whether the training thread should call `take_statistics`; set again for each report.
         read_progress: returns the progress of a user's loop, if there is one. It must not keep a model alive.
-        is_awaited: whether some rank has waited in a meeting at the last look.
+        is_awaited: whether some rank has waited in a barrier at the last look.
         is_latest_run: whether this reporter is to tell `decentral status` of its run.
         has_ended: whether the reporter's thread has ended, because the run is over or the store is gone.
     """
@@ -88,7 +88,7 @@ class Reporter:
         self._prompt_tasks: dict[str, Callable[[], float]] = {}
         self._long_waits = LongWaits(announcements or Announcements(reports.store, None), node)
         self._call = ""
-        self._meeting: Meeting | None = None
+        self._barrier: Barrier | None = None
         self._job_step: JobStep | None = None
         self._active_since_s = monotonic()
         self._latest = _Reading(monotonic(), 0, 0.0)
@@ -146,14 +146,14 @@ class Reporter:
             self.set_activity(earlier_activity)
 
     @contextmanager
-    def wait_in(self, meeting: Meeting) -> Iterator[None]:
-        """Report within a `with` block that the rank waits in a meeting."""
-        self._meeting = meeting
+    def wait_in(self, barrier: Barrier) -> Iterator[None]:
+        """Report within a `with` block that the rank waits in a barrier."""
+        self._barrier = barrier
         try:
             with self.during(Activity.WAITING):
                 yield
         finally:
-            self._meeting = None
+            self._barrier = None
 
     def follow(self, name: str, task: Callable[[], float] | None) -> None:
         """Replace the task of this name, or remove it. A task may use the store.
@@ -229,9 +229,9 @@ class Reporter:
             self.report.waiting_share = round((latest.waited_s - first.waited_s) / seconds, 2)
 
     def _tell_long_wait(self) -> None:
-        """Tell the user for whom this rank waits: the absent nodes of a meeting, or the neighbors that do not wait."""
-        if (meeting := self._meeting) is not None:
-            self._long_waits.tell_meeting(meeting)
+        """Tell the user for whom this rank waits: the absent nodes of a barrier, or the neighbors that do not wait."""
+        if (barrier := self._barrier) is not None:
+            self._long_waits.tell_barrier(barrier)
         elif (waited_s := self._measure_wait_s(self.read_progress())) >= waits.NOTICE_S:
             suspects = _select_nearest(self.report.neighbors, self.node)
             reports = zip(suspects, self.reports.read_many(suspects), strict=True)
@@ -261,7 +261,7 @@ class Reporter:
         is_closed = False
         pause_s = inf
         while not is_closed:
-            if self._has_news.wait(min(meetings.LOOK_S, REPORT_EVERY_S, pause_s)):
+            if self._has_news.wait(min(barriers.LOOK_S, REPORT_EVERY_S, pause_s)):
                 self._has_news.clear()
                 self._update_job_step()
             is_closed = self._is_closed.is_set()
@@ -270,9 +270,9 @@ class Reporter:
                 if is_closed or monotonic() >= reported_at + REPORT_EVERY_S:
                     reported_at = monotonic()
                     self._report()
-                elif monotonic() >= looked_at + meetings.LOOK_S:
+                elif monotonic() >= looked_at + barriers.LOOK_S:
                     looked_at = monotonic()
-                    if self._measure_wait_s(self.read_progress()) > meetings.LOOK_S:
+                    if self._measure_wait_s(self.read_progress()) > barriers.LOOK_S:
                         self._answer_waiting_ranks()
 
     def _run_prompt_tasks(self) -> float:

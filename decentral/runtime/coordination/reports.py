@@ -1,6 +1,6 @@
 """The report that each rank writes about itself to the job's store, about once a second.
 
-Only that rank writes it. `decentral status` shows the reports, a meeting reads those of absent ranks, and a supervisor
+Only that rank writes it. `decentral status` shows the reports, a barrier reads those of absent ranks, and a supervisor
 those of its own. A *jump* is an unusually large step or gradient. If most nodes show a similar one, it belongs to the
 training; otherwise it is a *spike* of one node (`health/corroboration.py`).
 """

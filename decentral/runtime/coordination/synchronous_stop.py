@@ -1,4 +1,4 @@
-"""Stops nodes that take the same steps before the same step, by a meeting in the job's store.
+"""Stops nodes that take the same steps before the same step, by a barrier in the job's store.
 
 A node that learns of the request tells the first step that it has not begun, and the nodes stop before the largest of
 these. The reporter's thread tells it in the script's place, because the script may be within a step that waits for a
@@ -9,7 +9,7 @@ from contextlib import suppress
 from math import inf
 from threading import Lock
 
-from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.barrier import Place
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.coordination.stop import Stop
 from decentral.runtime.transport.store.errors import StoreError
@@ -18,7 +18,7 @@ from decentral.runtime.transport.store.errors import StoreError
 class SynchronousStop(Stop):
     """One rank's part in stopping one loop. The reporter's thread follows it from now on, until the next.
 
-    It alone keeps its outcome, so that a node which comes back or was started again ends the loop where the others have
+    It alone keeps its outcome, so that a node which rejoins or was started again ends the loop where the others have
     ended it. For that it needs the store; without it, each node that knows of the request stops by itself.
 
     Args:
@@ -53,11 +53,11 @@ class SynchronousStop(Stop):
             step = self._free_step
         incarnation = self._coordination.members.list_living().get(self._coordination.reporter.node)
         if step is not None and incarnation is not None:
-            self._coordination.open_meeting(self._place, step).arrive(incarnation)
+            self._coordination.open_barrier(self._place, step).arrive(incarnation)
         return inf
 
     def is_due(self, step: int) -> bool:
-        if self._free_step is None:  # a node that has just come back may have been left out of the agreement
+        if self._free_step is None:  # a node that has just rejoined may have been left out of the agreement
             with suppress(StoreError):
                 self._look()
         with self._lock:

@@ -1,4 +1,4 @@
-"""Waiting in a real process: polls a meeting or a condition, and tells the user who waits for whom."""
+"""Waiting in a real process: polls a barrier or a condition, and tells the user who waits for whom."""
 
 import logging
 from collections.abc import Callable, Collection, Sequence
@@ -8,7 +8,7 @@ from typing import Any
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
-from decentral.runtime.coordination.meeting import Meeting, Members, Outcome, Place
+from decentral.runtime.coordination.barrier import Barrier, Members, Outcome, Place
 from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.events import log_event
 from decentral.runtime.health.announcements import Announcements
@@ -18,7 +18,7 @@ NOTICE_S = 10.0
 """Seconds after which a wait is told to the user."""
 
 _MOST_NAMED_NODES = 8
-_NO_RUN = -2  # in place of the number of a run, for meetings at which no rank has a report
+_NO_RUN = -2  # in place of the number of a run, for barriers at which no rank has a report
 
 
 def poll(condition: Callable[[], bool], for_s: float) -> bool:
@@ -37,22 +37,22 @@ def choose_pause(waited_s: float) -> float:
     return min(max(waited_s / 20, 5e-4), 0.1)
 
 
-def attend(meeting: Meeting, while_waiting: Callable[[Meeting], None]) -> Outcome:
-    """Wait for the outcome of a meeting, and call `while_waiting` before each pause."""
-    while (outcome := meeting.advance(monotonic())) is None:
-        while_waiting(meeting)
-        sleep(choose_pause(meeting.waited_s))
+def attend(barrier: Barrier, while_waiting: Callable[[Barrier], None]) -> Outcome:
+    """Wait for the outcome of a barrier, and call `while_waiting` before each pause."""
+    while (outcome := barrier.advance(monotonic())) is None:
+        while_waiting(barrier)
+        sleep(choose_pause(barrier.waited_s))
     return outcome
 
 
-def open_outside_run(store: Store, node: int, nodes: Collection[int], place: Place, value: Any = None) -> Meeting:
-    """Return a meeting of some nodes before or after their runs, where they have no reports."""
+def open_outside_run(store: Store, node: int, nodes: Collection[int], place: Place, value: Any = None) -> Barrier:
+    """Return a barrier of some nodes before or after their runs, where they have no reports."""
     living = dict.fromkeys(nodes, 0)
-    return Meeting(Reports(store, _NO_RUN, max(nodes) + 1), node, Members(lambda: living), place, value)
+    return Barrier(Reports(store, _NO_RUN, max(nodes) + 1), node, Members(lambda: living), place, value)
 
 
-def meet_outside_run(meeting: Meeting, announcements: Announcements | None) -> dict[int, Any]:
-    """Wait for all nodes at a meeting of `open_outside_run`, and return their values by node.
+def meet_outside_run(barrier: Barrier, announcements: Announcements | None) -> dict[int, Any]:
+    """Wait for all nodes at a barrier of `open_outside_run`, and return their values by node.
 
     Args:
         announcements: None if a long wait is expected, and so is not reported.
@@ -60,11 +60,11 @@ def meet_outside_run(meeting: Meeting, announcements: Announcements | None) -> d
     Raises:
         LostNeighborError: a node did not come in time.
     """
-    node = meeting.node
-    call = meeting.place.call
-    while_waiting = (lambda _: None) if announcements is None else LongWaits(announcements, node).tell_meeting
+    node = barrier.node
+    call = barrier.place.call
+    while_waiting = (lambda _: None) if announcements is None else LongWaits(announcements, node).tell_barrier
     try:
-        outcome = attend(meeting, while_waiting)
+        outcome = attend(barrier, while_waiting)
     except StoreError as error:
         raise LostNeighborError(f"node {node} waited for the others in {call}, but node 0 is gone") from error
     if not outcome.is_complete:
@@ -97,6 +97,6 @@ class LongWaits:
             log_event(logging.WARNING, "long_wait", line, node=self._node, waited_s=waited_s, **fields)
         self._told.add(key)
 
-    def tell_meeting(self, meeting: Meeting) -> None:
-        """Log the wait in a meeting, if it is long."""
-        self.tell(meeting.place.call, meeting.awaited, meeting.waited_s)
+    def tell_barrier(self, barrier: Barrier) -> None:
+        """Log the wait in a barrier, if it is long."""
+        self.tell(barrier.place.call, barrier.awaited, barrier.waited_s)

@@ -132,7 +132,7 @@ class Driver(ABC):
     _unmeasured: Collection[int] = ()  # see `measure_without`
 
     def pop_lost_neighbors(self, node: int) -> list[int]:  # noqa: ARG002
-        """Return the neighbors that a hosted node has lost since the last call, even if they have come back since."""
+        """Return the neighbors that a hosted node has lost since the last call, even if they have rejoined since."""
         return []
 
     def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
@@ -145,7 +145,7 @@ class Driver(ABC):
         Args:
             round: the next round; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
-            hand_over: returns the state of the hosted node, for a neighbor that comes back.
+            hand_over: returns the state of the hosted node, for a neighbor that rejoins.
 
         Returns:
             The round and the snapshot with which the hosted node goes on, if the others had gone on without it.
@@ -156,7 +156,7 @@ class Driver(ABC):
         return None
 
     def restore_nodes(self, nodes: Mapping[int, Any]) -> None:  # noqa: B027  most drivers have no node that fails
-        """Before a round, give each simulated node that comes back a neighbor's state; `nodes` has each `Node`."""
+        """Before a round, give each simulated node that rejoins a neighbor's state; `nodes` has each `Node`."""
 
     @property
     def stepping_nodes(self) -> tuple[int, ...]:
@@ -164,7 +164,7 @@ class Driver(ABC):
         return self.hosted_nodes
 
     @property
-    def is_left_out(self) -> bool:
+    def is_evicted(self) -> bool:
         """Whether the others go on without the hosted node at present."""
         return False
 

@@ -10,7 +10,7 @@ import torch
 from rich.filesize import decimal
 from torch import Tensor
 
-from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.errors import ExcludedNodeError, LostBarrierError, LostNeighborError
 from decentral.interface.peer import AllReduce, Payload
 from decentral.runtime.drivers.driver import all_reduce_bytes, gather_bytes, resolve_members
 from decentral.runtime.transport.frames import RunInfo
@@ -76,7 +76,7 @@ class RankCollectives:
         out = self._take_sum_buffer(effect.x, group)
         self._bytes_sent[self._node] += all_reduce_bytes(effect.x, len(members))
         # A `SteppingGroup` raises these if this node has missed the operation. The node then takes this step alone.
-        with suppress(ExcludedNodeError, LostMeetingError):
+        with suppress(ExcludedNodeError, LostBarrierError):
             self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
         self._watch_transfer("AllReduce", effect.x.nbytes, members)
         return out.to(effect.x.device)
@@ -172,7 +172,7 @@ class RankCollectives:
             raise ExcludedNodeError(f"{error} (node {self._node}, round {self._round})") from error
         except BrokenLinkError as error:
             if isinstance(error, SkippedOperationError) and self._run.survive:
-                raise LostMeetingError(
+                raise LostBarrierError(
                     f"node {self._node} skips a measurement in round {self._round}: {error}"
                 ) from error
             whom = self._describe(members)

@@ -57,7 +57,7 @@ class NodeHealth:
         """Return the other nodes that train with this node now."""
         return [node for node in self._find_cohort() if node != self.reporter.node]
 
-    def is_left_out(self) -> bool:
+    def is_evicted(self) -> bool:
         """Whether the others go on without this node."""
         return False
 

@@ -6,7 +6,7 @@ a jump if it is far larger than the node's recent changes, and larger than any s
 model: it compares sketches, which are short vectors that `ChangeMeter` computes from the model.
 
 A jump is accepted if most nodes show a similar one. Otherwise it is a spike. Under `survive`, the node then leaves
-before it sends, and comes back with a neighbor's model. Without `survive`, there is only a warning. `Node` calls the
+before it sends, and rejoins with a neighbor's model. Without `survive`, there is only a warning. `Node` calls the
 guard in the training thread.
 
 The sender checks, and not the receiver. A receiver may see only fragments or compressed differences, in which it cannot
@@ -94,7 +94,7 @@ class _PendingSize(NamedTuple):
     """The size of a change, on its way from a GPU to the host."""
 
     quantity: str
-    size: Tensor  # (), in main memory; valid once `copied` has happened
+    size: Tensor  # (), in CPU memory; valid once `copied` has happened
     copied: Any  # a CUDA event
 
 
@@ -105,7 +105,7 @@ class NoGuard:
         """Count all further changes of the model as the node's own."""
 
     def check(self) -> None:
-        """Check the node's own change since the last check; under `survive` the node may be left out afterwards.
+        """Check the node's own change since the last check; under `survive` the node may be evicted afterwards.
 
         Raises:
             DivergedError: the node has had too many spikes in a row.
@@ -122,7 +122,7 @@ class NoGuard:
         """Check a gradient `(d,)` before the method gets it. A spike has the same consequences as in `check`."""
 
     def follow_return(self) -> None:
-        """Note that the node has come back with a neighbor's model, and inherit the other nodes' median limits."""
+        """Note that the node has rejoined with a neighbor's model, and inherit the other nodes' median limits."""
 
     def forget(self) -> None:
         """Start measuring anew, since all nodes get other weights, as from a checkpoint; that is no jump."""
@@ -223,7 +223,7 @@ class SpikeGuard(NoGuard):
 
     def _judge(self, quantity: str, size: float) -> None:
         """Add an ordinary change to its history, or handle it as a jump."""
-        if size == 0 or self._health.is_left_out() or (quantity == MIXING and not isfinite(size)):
+        if size == 0 or self._health.is_evicted() or (quantity == MIXING and not isfinite(size)):
             return
         is_checked = quantity != MIXING
         quantity = quantity if is_checked else MODEL

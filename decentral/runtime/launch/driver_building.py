@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from decentral.runtime.coordination.meeting import Members
+from decentral.runtime.coordination.barrier import Members
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.rank_collectives import BuildGroup

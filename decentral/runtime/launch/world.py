@@ -19,8 +19,8 @@ from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.coordination.barrier import Place as BarrierPlace
 from decentral.runtime.coordination.ending import Cause, Ending, Rules
-from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
@@ -46,8 +46,8 @@ from decentral.runtime.launch.process_settings import (
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST, Settings
 from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive, find_supervisor
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
-from decentral.runtime.launch.rendezvous.meeting import check_secret, get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
+from decentral.runtime.launch.rendezvous.store_rendezvous import check_secret, get_named_interface
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.deadlines import compute_grace_s
 from decentral.runtime.transport.gpu.devices import CPU
@@ -97,7 +97,7 @@ class World:
         backend: makes links from process groups (NCCL), if this node computes on a GPU.
         compute_device: the device of this rank's model.
         on_linked: called with a description of the links of the first run.
-        notify: called with each event, such as that of a node that fails or comes back.
+        notify: called with each event, such as that of a node that fails or rejoins.
         returns: whether this process joins a job that is already running. It then only reads what the other ranks
             agreed on at the start.
         follows_another: at rank 0, whether torchrun has run an earlier attempt of the job.
@@ -327,7 +327,7 @@ class World:
         Raises:
             LostNeighborError: rank 0 did not send it in time.
         """
-        # A rank 0 that comes back must not change what the others have already read.
+        # A rank 0 that rejoins must not change what the others have already read.
         if self.is_first and not (self.returns and self.store.check([key])):
             self.store.set(key, value)
             return value
@@ -372,13 +372,13 @@ class World:
         Raises:
             LostNeighborError: a rank did not come in time.
         """
-        place = MeetingPlace(name, call, patience_s or self.transport.connect_timeout_s)
-        meeting = open_outside_run(self.store, self.rank, self.starting_nodes, place, value)
-        return meet_outside_run(meeting, None if is_idle else self.open_announcements())
+        place = BarrierPlace(name, call, patience_s or self.transport.connect_timeout_s)
+        barrier = open_outside_run(self.store, self.rank, self.starting_nodes, place, value)
+        return meet_outside_run(barrier, None if is_idle else self.open_announcements())
 
     def arrive(self, name: str, value: Any = None) -> None:
-        """Come to a meeting of `meet` with a value, and go on without waiting for the others."""
-        open_outside_run(self.store, self.rank, self.starting_nodes, MeetingPlace(name, name, 0.0), value).arrive()
+        """Come to a barrier of `meet` with a value, and go on without waiting for the others."""
+        open_outside_run(self.store, self.rank, self.starting_nodes, BarrierPlace(name, name, 0.0), value).arrive()
 
     def leave_store(self, name: str) -> None:
         """Keep the first rank until all have called this, since the store may end with its process."""
@@ -477,7 +477,7 @@ class World:
         """Return the record of how the run `epoch` ends, which is how the job ends unless it is a comparison."""
         return Ending(self.shared_store, 0 if self.has_one_end else epoch)
 
-    def is_left_out(self, node: int) -> bool:
+    def is_evicted(self, node: int) -> bool:
         """Whether the others go on without a node, which needs `survive`; then also True if the store is gone."""
         if not self.transport.survive:
             return False
@@ -492,5 +492,5 @@ class World:
 
         Nothing is published if another node has reported first, or if the job goes on without this node.
         """
-        if not self.is_left_out(self.rank):
+        if not self.is_evicted(self.rank):
             self.open_ending(epoch).decide(Cause(error.exit_code, str(error), self.job.rank))

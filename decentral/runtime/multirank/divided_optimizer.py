@@ -1,7 +1,7 @@
 """One rank's part of an optimizer's state, so that a node's ranks send or save each number of that state once.
 
 Training is not divided here: ranks that have the same parameters all keep the same optimizer state for them. The state
-is divided only when it is saved in a checkpoint or sent to another node, such as one that comes back to the job.
+is divided only when it is saved in a checkpoint or sent to another node, such as one that rejoins the job.
 `divide_optimizer` creates a `DividedOptimizer` for wrapped training loops and for experiments.
 """
 
@@ -60,7 +60,7 @@ class DividedOptimizer:
         own_states = [*state_dict["state"].items()]
         turns = int(self._ranks.max(_PLACE, len(own_states)))
         states = {}
-        for turn in range(turns):  # one parameter of each rank at a time, to save main memory
+        for turn in range(turns):  # one parameter of each rank at a time, to save CPU memory
             for part in self._gather(dict(own_states[turn : turn + 1])):
                 for index, state in part.items():
                     states[index] = {key: _wrap_if_of_shard(value, parameters[index]) for key, value in state.items()}

@@ -2,7 +2,7 @@
 
 All ranks step their copies of the *whole* vector with the same gradient. Each rank's method works on a separate
 vector, *own*, which has only that rank's share. What the method changes there is then gathered by all ranks: they tell
-each other the changed places through main memory, and move the numbers on their devices. Asynchronous streams change
+each other the changed places through CPU memory, and move the numbers on their devices. Asynchronous streams change
 a few fragments in a step, so only those fragments move.
 """
 

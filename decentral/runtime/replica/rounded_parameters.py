@@ -61,7 +61,7 @@ class RoundedParameters:
         self._exact = [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
-        self._loaded: Tensor | None = None  # (d,) in main memory: the argument of `load`, until the vector changes
+        self._loaded: Tensor | None = None  # (d,) in CPU memory: the argument of `load`, until the vector changes
 
     @classmethod
     def of_several_dtypes(cls, parameters: Sequence[nn.Parameter], layout: Layout, dtype: torch.dtype) -> Self:

@@ -1,6 +1,6 @@
 """The simulator of asynchronous runs, in which nodes have no rounds in common.
 
-Nodes step at their own pace, push, poll, send messages, go down and come back. A run consists of segments, each one
+Nodes step at their own pace, push, poll, send messages, go down and rejoin. A run consists of segments, each one
 call of `run_asynchronous`. Nothing is in flight between two segments, so a checkpoint can be written there. A node that
 has made its steps of the segment *serves*: it only answers the others, until they are done too.
 """
@@ -255,9 +255,9 @@ class AsynchronousSimulator(EventSimulator):
 
     def _schedule_up(self, node: int, outages: Outages, at_s: float) -> None:
         up_s = outages.intervals.next_boundary_s(at_s)
-        self._queue.schedule_background(up_s, node, partial(self._come_back, node, outages))
+        self._queue.schedule_background(up_s, node, partial(self._rejoin, node, outages))
 
-    def _come_back(self, node: int, outages: Outages, at_s: float) -> None:
+    def _rejoin(self, node: int, outages: Outages, at_s: float) -> None:
         """End an outage. Unless the node is in another outage too, it steps again, perhaps with a neighbor's model."""
         self._time.log_event("up", node, at_s, rejoin=outages.rejoin)
         self._schedule_down(node, outages, at_s)

@@ -4,7 +4,7 @@ Each node has the same `Membership` as a real rank, which decides whom the node 
 exchange *notices*, such as heartbeats, and *tick* at regular times to check their timeouts. Notices and ticks have a
 queue of their own, whose time never goes back, although nodes in rounds are simulated ahead of each other.
 
-Two things are simpler than on real ranks. A node that the others leave out stops at once, and comes back as if it had
+Two things are simpler than on real ranks. A node that the others leave out stops at once, and rejoins as if it had
 crashed. And making a new link takes no time.
 """
 
@@ -176,7 +176,7 @@ class Cluster:
     def _read_notice(self, edge: SimulatedEdge, at_s: float) -> None:
         if edge.unread:
             self.memberships[edge.node].receive(edge, edge.unread.popleft())
-        if self.memberships[edge.node].is_left_out and edge.node not in self.down:
+        if self.memberships[edge.node].is_evicted and edge.node not in self.down:
             self.queue.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._go_down, edge.node))
 
     def _deliver(self, packet: Packet) -> None:
@@ -191,7 +191,7 @@ class Cluster:
             while edge.unread:
                 membership.receive(edge, edge.unread.popleft())
             membership.receive(edge, None)
-            if membership.is_left_out:
+            if membership.is_evicted:
                 self._go_down(node, self.queue.now_s)
         if neighbor not in self.lost[node]:
             self._wake_soon(node)

@@ -79,7 +79,7 @@ class Slowdowns:
 
 @dataclass(frozen=True)
 class Outages:
-    """Intervals in which a node is down, and whether it comes back with its own model or a neighbor's."""
+    """Intervals in which a node is down, and whether it rejoins with its own model or a neighbor's."""
 
     intervals: Intervals
     rejoin: Literal["own", "neighbor"] = "own"

@@ -51,7 +51,7 @@ class _PostedExchange(NamedTuple):
 
 
 class SurvivingRoundSimulator(EventSimulator):
-    """Simulator of gossip in rounds, whose nodes crash and come back at the outages of `time`.
+    """Simulator of gossip in rounds, whose nodes crash and rejoin at the outages of `time`.
 
     Experiments choose it for gossip with `transport.survive` and crashes. In each round, the training
     loop calls `bring_back` and then `advance`. Nodes that are down are left out of all measurements.
@@ -69,7 +69,7 @@ class SurvivingRoundSimulator(EventSimulator):
         # By node. The key of an exchange is the ticket of its `Post`, or else its `Exchange` or `Mix` itself.
         self._posted: list[dict[Ticket | Effect[Any], _PostedExchange]] = [{} for _ in gradients]
         self._losses: dict[int, Tensor] = {}  # of the nodes that have ended this round
-        self._snapshot_arrivals_s: dict[int, float] = {}  # of the nodes that come back before this round
+        self._snapshot_arrivals_s: dict[int, float] = {}  # of the nodes that rejoin before this round
 
     def pop_lost_neighbors(self, node: int) -> list[int]:
         return self.cluster.memberships[node].pop_lost_neighbors()
@@ -94,7 +94,7 @@ class SurvivingRoundSimulator(EventSimulator):
             nodes[number].take_over(Handover.from_bytes(content))
 
     def bring_back(self, take_snapshot: Callable[[int], bytes]) -> Iterator[tuple[int, bytes]]:
-        """Yield each node that comes back before the next round, with the neighbor's snapshot to continue from.
+        """Yield each node that rejoins before the next round, with the neighbor's snapshot to continue from.
 
         Call this before every round: it also lets all living nodes replace their lost links.
 

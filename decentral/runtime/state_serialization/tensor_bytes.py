@@ -1,6 +1,6 @@
 """Writes named tensors and a JSON document as the bytes of a safetensors file, and reads them back.
 
-Processes send each other such bytes: the state for a node that comes back, parts of an optimizer, or a program's
+Processes send each other such bytes: the state for a node that rejoins, parts of an optimizer, or a program's
 result. Checkpoints write their files themselves, and use only `unshare_memory`.
 """
 

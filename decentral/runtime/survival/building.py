@@ -11,7 +11,7 @@ from typing import Any
 
 import networkx as nx
 
-from decentral.runtime.coordination.meeting import Members
+from decentral.runtime.coordination.barrier import Members
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.groups.link_groups import connect_again
 from decentral.runtime.launch.world import World
@@ -78,7 +78,7 @@ class SurvivalBuilder:
         driver = SurvivingDriver(membership, group, partial(SteppingGroup, group, world.rank), watch, world.ranks)
         reporter = world.open_reporter(self._epoch)
         quorum = self._build_quorum()
-        # A report is late by SILENT_S if its thread has waited for a decision of an arbiter that has died.
+        # A report is late by SILENT_S if its thread has waited for a decision of a leader that has died.
         silence_s = compute_silence_s(world.transport) + 2 * SILENT_S
         members = Members(membership.list_living, Liveness(world.store).is_dead, silence_s, quorum.is_reached)
         driver.coordination = Coordination(reporter, world.open_ending(self._epoch), members)

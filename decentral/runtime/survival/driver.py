@@ -1,4 +1,4 @@
-"""The driver of a real rank under `survive`: it goes on without lost neighbors, leaves the run, and comes back."""
+"""The driver of a real rank under `survive`: it goes on without lost neighbors, leaves the run, and rejoins."""
 
 from collections.abc import Callable
 from math import isfinite
@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError
+from decentral.errors import DivergedError, ExcludedNodeError, LostBarrierError
 from decentral.interface.peer import SENDER_DIED, Effect, Message, Receive, Send
 from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.driver import Step
@@ -21,7 +21,7 @@ from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 class SurvivingDriver(RankDriver):
-    """A `RankDriver` whose node may lose neighbors, be left out, and come back. `building.py` builds it.
+    """A `RankDriver` whose node may lose neighbors, be evicted, and rejoin. `building.py` builds it.
 
     Methods without a docstring have one in `RankDriver` or `Driver`. Those that wait for all nodes also raise
     ExcludedNodeError if the others go on without this node, which may then `rejoin`.
@@ -62,15 +62,15 @@ class SurvivingDriver(RankDriver):
         return self.membership.find_cohort()
 
     @property
-    def is_left_out(self) -> bool:
-        return self.membership.is_left_out
+    def is_evicted(self) -> bool:
+        return self.membership.is_evicted
 
     def leave(self, reason: str) -> None:
         """Let the others go on without this node, which can later `rejoin` with a neighbor's model."""
         self.membership.leave(reason)
 
     def leave_together(self) -> bool:
-        """Leave the run if any rank of this node is left out, and return whether one is.
+        """Leave the run if any rank of this node is evicted, and return whether one is.
 
         All ranks of the node call this together, and get the same answer.
         """
@@ -99,7 +99,7 @@ class SurvivingDriver(RankDriver):
     def note_error(self, error: BaseException) -> None:
         if isinstance(error, ExcludedNodeError):
             self.leave(str(error))
-        elif not isinstance(error, LostMeetingError):
+        elif not isinstance(error, LostBarrierError):
             super().note_error(error)
 
     def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:
@@ -137,7 +137,7 @@ class SurvivingDriver(RankDriver):
         return super().answer(effect)
 
     def _receive(self, effect: Receive) -> object:
-        """Answer `Receive`. A node of a token method that is left out gets a message about its own death."""
+        """Answer `Receive`. A node of a token method that is evicted gets a message about its own death."""
         if self._has_withdrawn and self._passes_tokens:
             return Message(self._node, SENDER_DIED, ())
         message = super().answer(effect)
@@ -146,7 +146,7 @@ class SurvivingDriver(RankDriver):
         # Losing all links in one round far more likely means that the node's own network failed than that all died.
         if self._links_at_start > 1 and not self._count_links():
             self.leave("it has lost all its neighbors at once")
-        return Message(self._node, SENDER_DIED, ()) if self.is_left_out else message
+        return Message(self._node, SENDER_DIED, ()) if self.is_evicted else message
 
     @property
     def _passes_tokens(self) -> bool:
@@ -157,18 +157,18 @@ class SurvivingDriver(RankDriver):
         return len(self.neighbors.links.keys() - self.neighbors.lost)
 
     def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:
-        # A node that is left out has missed the others' broadcast, and will get a neighbor's model instead.
-        if not self.is_left_out:
+        # A node that is evicted has missed the others' broadcast, and will get a neighbor's model instead.
+        if not self.is_evicted:
             super().broadcast(x, patience_s)
 
     def _end_transfers(self) -> None:
-        if self.is_left_out:
+        if self.is_evicted:
             self.watch.close()
         else:
             super()._end_transfers()
 
     def _say_goodbye(self) -> None:
-        if self.is_left_out:
+        if self.is_evicted:
             self.membership.drop_all()  # without close frames: to its neighbors it has failed
         if self._responses.is_used or self._pushes.is_used or self._exchanges.is_used:
             super()._say_goodbye()

@@ -39,7 +39,7 @@ class SurvivingHealth(NodeHealth):
     ) -> None:
         announcements = world.open_announcements()
         if world.returns:
-            announcements.pop_news()  # skip what was announced before this rank came back
+            announcements.pop_news()  # skip what was announced before this rank rejoined
         self._membership = membership
         self._quorum = quorum
         self._neighbors = {*neighbors}
@@ -48,19 +48,19 @@ class SurvivingHealth(NodeHealth):
         self._pending_lines = deque[Callable[[], None]]()
         reporter.periodic_tasks += [self._follow_membership, self._tell_lines]
         super().__init__(reporter, announcements, world.transport, neighbors, world.has_lines)
-        self.companions = () if membership.is_left_out else membership.find_cohort()
+        self.companions = () if membership.is_evicted else membership.find_cohort()
 
     def _find_cohort(self) -> tuple[int, ...]:
         return self._membership.find_cohort()
 
-    def is_left_out(self) -> bool:
-        return self._membership.is_left_out
+    def is_evicted(self) -> bool:
+        return self._membership.is_evicted
 
     @property
     def stands_for_job(self) -> bool:
         """Whether this node and its companions have the quorum, so that their model counts as the job's.
 
-        If the store is gone, any node that is not left out counts.
+        If the store is gone, any node that is not evicted counts.
         """
         with suppress(StoreError):
             return self._quorum.is_reached(self.companions, self._find_cohort())
@@ -128,11 +128,11 @@ class SurvivingHealth(NodeHealth):
         """Report the present neighbors, and find out if this part is the job. Its first node updates the voters."""
         if self.reporter.report.activity == Activity.ENDED:
             return
-        lost = self._neighbors if self.is_left_out() else self._membership.lost.copy()
+        lost = self._neighbors if self.is_evicted() else self._membership.lost.copy()
         self.reporter.report.neighbors = sorted({*self._neighbors, *self._membership.bridges.copy()} - lost)
         self.reporter.report.lost_neighbors = sorted(self._neighbors & lost)
         cohort = self._membership.find_cohort()
-        if self.is_left_out():
+        if self.is_evicted():
             return
         if cohort[0] == self.reporter.node:
             self._quorum.follow(cohort, monotonic())

@@ -37,7 +37,7 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 from decentral.runtime.vital_threads import make_vital
 
 ENDED_WITH_NODE = 75
@@ -65,14 +65,14 @@ class Lifeline:
         on_silence: called repeatedly, from a background thread, for as long as a rank is silent.
     """
 
-    def __init__(self, streams: Sequence[SealedStream], end_process: Callable[[], None], silence_s: float) -> None:
+    def __init__(self, streams: Sequence[EncryptedStream], end_process: Callable[[], None], silence_s: float) -> None:
         self.on_silence: Callable[[], None] = lambda: None
         self._streams = streams
         self._end_process = end_process
         self._is_closed = Event()
         # Silence is counted in this rank's heartbeats, not in seconds, so that a rank that was frozen blames no other.
         self._missed_beats = dict.fromkeys(streams, 0)
-        self._departed: set[SealedStream] = set()  # streams whose rank has said goodbye
+        self._departed: set[EncryptedStream] = set()  # streams whose rank has said goodbye
         for stream in streams:
             Thread(target=make_vital(self._receive), args=(stream,), name="decentral lifeline", daemon=True).start()
         interval_s = silence_s / _MAX_MISSED_BEATS
@@ -81,7 +81,7 @@ class Lifeline:
         )
         self._heartbeat_thread.start()
 
-    def _receive(self, stream: SealedStream) -> None:
+    def _receive(self, stream: EncryptedStream) -> None:
         """Receive one rank's heartbeats until it says goodbye. End this process if the connection breaks first."""
         try:
             while (message := bytes(stream.receive(_MAX_MESSAGE_BYTES))) != _GOODBYE:
@@ -175,23 +175,23 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
     return SignedStore(store, store_key), Lifeline(streams, end_process, compute_silence_s(transport))
 
 
-def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline: float) -> list[SealedStream]:
+def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline: float) -> list[EncryptedStream]:
     """Return a stream to each of `count` other ranks. Then stop listening, so that no later process can connect."""
     calls: SimpleQueue[Call] = SimpleQueue()
-    streams: dict[int, SealedStream] = {}
+    streams: dict[int, EncryptedStream] = {}
     line = port.listen(calls.put)
     try:
         job_store.set(key, line.contact.to_text())
         while len(streams) < count:
             call = calls.get(timeout=max(deadline - monotonic(), 0))
             index = call.words[0]
-            streams[index] = SealedStream(call.ends[0])
+            streams[index] = EncryptedStream(call.ends[0])
     finally:
         line.close()
     return list(streams.values())
 
 
-def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: float) -> tuple[SealedStream, bytes]:
+def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: float) -> tuple[EncryptedStream, bytes]:
     """Connect to the node's first rank, and return the stream, and the key and port of the node's store.
 
     The contact at `key` may still be that of an earlier process, so a failed call is repeated until the deadline.
@@ -201,7 +201,7 @@ def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: fl
             if job_store.check([key]):
                 contact = Contact.from_text(job_store.get(key))
                 ends = port.call(contact, [index], [False])  # says which rank calls; one stream, not for bulk data
-                stream = SealedStream(ends[0])
+                stream = EncryptedStream(ends[0])
                 return stream, bytes(stream.receive(_MAX_MESSAGE_BYTES))
         sleep(_RETRY_S)
     raise TimeoutError

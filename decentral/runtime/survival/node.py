@@ -1,11 +1,11 @@
-"""A node under `survive`, on a real rank or in a simulation: it forgets lost neighbors, and comes back itself."""
+"""A node under `survive`, on a real rank or in a simulation: it forgets lost neighbors, and rejoins itself."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime.drivers.driver import Driver, Step
@@ -21,7 +21,7 @@ from decentral.runtime.survival.health import SurvivingHealth
 class SurvivingNode(Node):
     """A `Node` whose driver goes on without failed nodes. Methods without a docstring have one in `Node`.
 
-    A node that comes back takes the model, the local optimizer and `shared` from a neighbor, with that neighbor's
+    A node that rejoins takes the model, the local optimizer and `shared` from a neighbor, with that neighbor's
     `round` and `elapsed_s`. No node is taken back for `last_round` or a later round.
     """
 
@@ -31,7 +31,7 @@ class SurvivingNode(Node):
     def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
         peer.lost = driver.lost_neighbors[peer.node]
         peer.bridges = driver.bridges.get(peer.node, {})
-        self._initial_x = store_copy(x.cpu())  # a node that comes back starts from it
+        self._initial_x = store_copy(x.cpu())  # a node that rejoins starts from it
         self._is_end_open = False  # whether `last_round` may still rise
         super().__init__(algorithm, x, peer, driver)
         peer.mixes_in_pieces = False  # the guard must see the whole step before any piece of it is sent
@@ -49,10 +49,10 @@ class SurvivingNode(Node):
         """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.
 
         Returns:
-            Whether this node has come back; its round and its state may then have changed.
+            Whether this node has rejoined; its round and its state may then have changed.
 
         Raises:
-            LostNeighborError: this node cannot come back.
+            LostNeighborError: this node cannot rejoin.
         """
         super().prepare()
         has_returned = False
@@ -60,7 +60,7 @@ class SurvivingNode(Node):
             if back.snapshot is None and self._is_end_open:  # only a neighbor's state tells the present `last_round`
                 self._rank.leave("it has skipped rounds, and needs a neighbor's state")
             else:
-                self._come_back(back)
+                self._restore(back)
                 has_returned = True
         self._forget_lost_neighbors()
         cohort = self.driver.find_cohort(self.peer.node)
@@ -77,7 +77,7 @@ class SurvivingNode(Node):
             return self.driver.rejoin(self.round, self.last_round, self.hand_over)
         return None
 
-    def _come_back(self, back: Return) -> None:
+    def _restore(self, back: Return) -> None:
         if back.snapshot is None:
             self.algorithm.come_back(self.state, self.peer)
         else:
@@ -112,17 +112,17 @@ class SurvivingNode(Node):
         """End the present segment, if any, with the living nodes.
 
         Raises:
-            ExcludedNodeError: the others go on without this node, which comes back in `prepare`.
-            LostMeetingError: the nodes have failed to meet. All go on, and may meet at the end of the next segment.
+            ExcludedNodeError: the others go on without this node, which rejoins in `prepare`.
+            LostBarrierError: the nodes have failed to meet. All go on, and may meet at the end of the next segment.
         """
         try:
             super().drain()
-        except LostMeetingError:
+        except LostBarrierError:
             self._count_segment()
             raise
 
     def _serve_until_quiet(self) -> None:
-        with self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError):
+        with self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostBarrierError):
             super()._serve_until_quiet()
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
@@ -131,13 +131,13 @@ class SurvivingNode(Node):
             self._initial_x = store_copy(self.x.cpu())
 
     def take_lead(self, resumed_step: int) -> None:
-        """Go on from a loaded state that is newer than the running job's. The other nodes come back with that state."""
+        """Go on from a loaded state that is newer than the running job's. The other nodes rejoin with that state."""
         self._rank.membership.take_lead(resumed_step)
         self.restart()
         self._must_resume = False
 
     def hand_over(self) -> Handover:
-        """Return the model and shared state for a neighbor that comes back; they are valid until the next step."""
+        """Return the model and shared state for a neighbor that rejoins; they are valid until the next step."""
         # Public copies start from the initial model. A new process draws another one if the user has set no seed.
         initial_x = self._initial_x if self.algorithm.needs_common_init else None
         elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s

@@ -36,10 +36,10 @@ from decentral.runtime.transport.media.tcp import TcpLink
 from decentral.runtime.transport.secret import read_secret
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.calls import Port
+from decentral.runtime.transport.tcp.encrypted_stream import StreamEnd
 from decentral.runtime.transport.tcp.pairing import Pairing
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 
-MAIN_MEMORY = "main memory"
+CPU_MEMORY = "CPU memory"
 
 MakeLink = Callable[[int], Link]
 """Makes the link to one neighbor; both ends call it at about the same time."""
@@ -98,8 +98,8 @@ def count_seconds_left(deadline: float) -> float:
 
 
 def describe_memory(backend: Backend | None, node: int) -> str:
-    """Name the memory in which a node computes: its GPU, or MAIN_MEMORY. NCCL links only nodes on different GPUs."""
-    return MAIN_MEMORY if backend is None else backend.memory_id or f"node {node}"
+    """Name the memory in which a node computes: its GPU, or CPU_MEMORY. NCCL links only nodes on different GPUs."""
+    return CPU_MEMORY if backend is None else backend.memory_id or f"node {node}"
 
 
 def describe_any(nodes: Iterable[int]) -> str:
@@ -129,7 +129,7 @@ class Connector:
     largest: int = 0  # bytes of the largest frame expected, for links that post receives ahead; 0 to post none
     backend: Backend | None = None  # NCCL, or a stand-in for it; None if the node cannot use NCCL
     nodes: int = 0  # of the run; with a backend, all of them call `connect` together
-    pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
+    pinned: bool = False  # whether the node computes on a GPU, so that frames in CPU memory should be page-locked
     port: Port | None = None  # if given, encrypted TCP through this port replaces the transport's opener
     address: str = ""  # of this host, for error messages
     pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # slows a link down, in an emulated network
@@ -148,7 +148,7 @@ class Connector:
         link_groups = [] if gpu_group is None else [gpu_group]
         remaining = [neighbor for neighbor in ordered if gpu_group is None or neighbor not in gpu_group.links]
         if remaining:
-            link_groups.append(self._connect_through_main_memory(remaining, deadline))
+            link_groups.append(self._connect_through_cpu_memory(remaining, deadline))
         return Links(tuple(link_groups))
 
     def connect_nobody(self) -> Links:
@@ -187,11 +187,11 @@ class Connector:
         """Return the nodes that have a GPU of their own; under `transport: nccl`, raise unless those are all."""
         memories = [self.read_key(f"memory/{node}", node, deadline) for node in range(self.nodes)]
         users = Counter(memories)
-        others = [node for node, memory in enumerate(memories) if memory == MAIN_MEMORY or users[memory] > 1]
+        others = [node for node, memory in enumerate(memories) if memory == CPU_MEMORY or users[memory] > 1]
         if others and self.transport == "nccl":
             first = others[0]
             memory = memories[first]
-            if memory == MAIN_MEMORY:
+            if memory == CPU_MEMORY:
                 reason = f"node {first} computes on the CPU"
             else:
                 second = memories.index(memory, first + 1)
@@ -199,7 +199,7 @@ class Connector:
             raise MissingEnvironmentError(f"transport: nccl, but {reason}; use auto, which links them through the host")
         return sorted({*range(self.nodes)} - {*others})
 
-    def _connect_through_main_memory(self, neighbors: Sequence[int], deadline: float) -> LinkGroup:
+    def _connect_through_cpu_memory(self, neighbors: Sequence[int], deadline: float) -> LinkGroup:
         """Link neighbors by shared memory where the transport allows it, and the others by its opener."""
         may_share = TRANSPORTS[self.transport].uses_shared_memory
         local_sockets = self._connect_within_host(neighbors, deadline) if may_share else {}

@@ -187,7 +187,7 @@ def count_frame_bytes(payload: Payload) -> int:
 
 
 def read_counted_bytes(content: Tensor) -> int:
-    """Return the bytes as which a tensor in main memory counts: those of `count_frame_bytes` if it is a frame."""
+    """Return the bytes as which a tensor in CPU memory counts: those of `count_frame_bytes` if it is a frame."""
     try:
         return content.nbytes - read_header(read_header_bytes(content)).spared_bytes
     except FrameError:
@@ -211,7 +211,7 @@ def write_frame(frame: Tensor, header: Header, payload: Payload) -> None:
 
 
 def write_frame_directly(frame: Tensor, header: Header, payload: Payload) -> None:
-    """Write a frame in main memory as `write_frame` does, but by memmove: torch is slow in a thread just woken."""
+    """Write a frame in CPU memory as `write_frame` does, but by memmove: torch is slow in a thread just woken."""
     start = frame.data_ptr() + HEADER_BYTES
     memmove(start - HEADER_BYTES, header.pack(), HEADER_BYTES)
     for tensor in payload:
@@ -236,7 +236,7 @@ def claim_own_frame(header: Header, payload: Payload) -> Tensor | None:
 
 
 def read_header_bytes(frame: Tensor) -> bytes:
-    """Return the first 64 bytes of a frame in main memory."""
+    """Return the first 64 bytes of a frame in CPU memory."""
     return string_at(frame.data_ptr(), min(frame.nbytes, HEADER_BYTES))
 
 

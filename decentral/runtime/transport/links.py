@@ -123,7 +123,7 @@ class Link(ABC):
         """Begin an exchange that is not overlapped, and send its long frame without a copy of the payload.
 
         Args:
-            body: `(bytes,)` uint8 in main memory, at least LONG_FRAME_BYTES: all that follows the header in the frame.
+            body: `(bytes,)` uint8 in CPU memory, at least LONG_FRAME_BYTES: all that follows the header in the frame.
         """
         raise NotImplementedError(f"{self.name} links send only whole frames")
 
@@ -179,7 +179,7 @@ class Link(ABC):
         raise NotImplementedError(f"{self.name} links are not polled")
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        """Begin to send a tensor in main memory without a header; the neighbor calls `receive_aside` with its size.
+        """Begin to send a tensor in CPU memory without a header; the neighbor calls `receive_aside` with its size.
 
         Such tensors arrive in the order in which they were sent, and their receives are waited for in that order. Over
         shared memory, MPI and TCP, a link that carries them carries no frames at the same time.

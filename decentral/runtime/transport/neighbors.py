@@ -49,7 +49,7 @@ class Neighbors:
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
 
     @property
-    def is_left_out(self) -> bool:
+    def is_evicted(self) -> bool:
         """Whether the others go on without this node."""
         return False
 

@@ -2,7 +2,7 @@
 
 Both callers are in `integrations/loop/`, and pass the offer through the job's store. `state/newest_state.py` gives a
 state to nodes whose checkpoint is older or missing. `survival/last_model.py` gives the last model to a node 0 that
-comes back after the run's end. A node that comes back while the others step uses `Readmission` instead.
+rejoins after the run's end. A node that rejoins while the others step uses `Readmission` instead.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_transfer import Copy, StateFetch, serve_state
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 
 SILENT_S = 60.0
 """Seconds without a byte after which a transfer has failed."""
@@ -35,7 +35,7 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
     def serve(call: Call) -> None:
         # BrokenLinkError is also the normal end, when the other node closes the stream.
         # This end sees no progress while its bytes wait in the buffers of a slow link.
-        with closing(SealedStream(call.ends[0], PATIENCE_S)) as stream, suppress(BrokenLinkError):
+        with closing(EncryptedStream(call.ends[0], PATIENCE_S)) as stream, suppress(BrokenLinkError):
             serve_state(stream, copy_at_once)
 
     def start_serving(call: Call) -> None:
@@ -64,9 +64,9 @@ def fetch_state(
         BrokenLinkError, OSError: the node that offers the state has failed, or cannot be reached.
     """
 
-    def call(_: int) -> SealedStream:
+    def call(_: int) -> EncryptedStream:
         (end,) = port.call(Contact.from_text(offer), [], [True])  # no words, and one stream for bulk data
-        return SealedStream(end, SILENT_S)
+        return EncryptedStream(end, SILENT_S)
 
     # `run` expects the number of a neighbor. Any number will do, since `call` ignores it.
     _, state = StateFetch(node, present_state, call, notify).run(node, helpers=[])

@@ -1,10 +1,10 @@
-"""How a node that comes back gets its state: in pieces, from several neighbors, none of which pauses for it.
+"""How a node that rejoins gets its state: in pieces, from several neighbors, none of which pauses for it.
 
 The head of a state is its document and its small tensors. It comes from one neighbor and one step, and is all there is
 of a small state. The model and the optimizer's state of a large one come in pieces, which neighbors copy between two
 steps, as fast as their links carry them away. So pieces are of different steps and neighbors, as the fragments of
 streams are. Frozen weights are compared by digests, and only sent if they differ. The head is fetched again at the end,
-so that it is recent. `serve_state` is the neighbor's side, and `StateFetch` the side of the node that comes back.
+so that it is recent. `serve_state` is the neighbor's side, and `StateFetch` the side of the node that rejoins.
 """
 
 import json
@@ -27,7 +27,7 @@ from decentral.runtime.handover import Handover
 from decentral.runtime.state_serialization import read_bytes, write_bytes
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 
 T = TypeVar("T")
 NOT_NOW = -1
@@ -35,7 +35,7 @@ NOT_NOW = -1
 NEVER = -2
 """Likewise: the request is refused for good, since the node that asks is quarantined."""
 MOST_HELPERS = 3
-"""The number of further neighbors from which a node that comes back gets pieces of its state."""
+"""The number of further neighbors from which a node that rejoins gets pieces of its state."""
 Copy = Callable[[int, Handover], T]
 """A function that is called between two steps with the next round and the node's state, and copies a part of it."""
 
@@ -133,16 +133,16 @@ def _copy_piece(tensors: Mapping[str, Tensor], piece: Piece) -> memoryview:
     return torch.cat([_view_bytes(tensors, part).cpu() for part in piece.parts]).numpy().data
 
 
-def _send_json(stream: SealedStream, *fields: Any) -> None:
+def _send_json(stream: EncryptedStream, *fields: Any) -> None:
     stream.send(json.dumps(fields).encode())
 
 
-def _receive_json(stream: SealedStream) -> Any:
+def _receive_json(stream: EncryptedStream) -> Any:
     return json.loads(stream.receive(_MOST_TEXT_BYTES))
 
 
-def serve_state(stream: SealedStream, request_copy: Callable[[Copy[Any]], Future[Any]]) -> None:
-    """Answer the requests of a node that comes back, until it closes the stream; then raise BrokenLinkError.
+def serve_state(stream: EncryptedStream, request_copy: Callable[[Copy[Any]], Future[Any]]) -> None:
+    """Answer the requests of a node that rejoins, until it closes the stream; then raise BrokenLinkError.
 
     Args:
         request_copy: arranges for a `Copy` to be called between two steps, and returns the future of its result. The
@@ -194,12 +194,12 @@ def _copy_head(splits_small: bool, round: int, state: Handover) -> tuple[list[An
     return [round, state.document, pieces, layouts], small
 
 
-def _send_head(stream: SealedStream, description: list[Any], tensors: dict[str, Tensor]) -> None:
+def _send_head(stream: EncryptedStream, description: list[Any], tensors: dict[str, Tensor]) -> None:
     _send_json(stream, "granted")
     stream.send(write_bytes(description, tensors))
 
 
-def _request(stream: SealedStream, pieces: Sequence[tuple[Piece, str]], *, splits_small: bool = False) -> None:
+def _request(stream: EncryptedStream, pieces: Sequence[tuple[Piece, str]], *, splits_small: bool = False) -> None:
     """Ask for pieces, each with the digest of this node's copy, or without any for the head. Wait until granted."""
     _send_json(stream, splits_small, *pieces)
     deadline = monotonic() + LONGEST_WAIT_S
@@ -211,7 +211,7 @@ def _request(stream: SealedStream, pieces: Sequence[tuple[Piece, str]], *, split
 
 
 class StateFetch:
-    """Fetches the state of a node that comes back. Pieces that have arrived are kept if an attempt fails.
+    """Fetches the state of a node that rejoins. Pieces that have arrived are kept if an attempt fails.
 
     Args:
         present_state: the node's own state; its constant tensors are overwritten where the neighbors' differ.
@@ -226,7 +226,7 @@ class StateFetch:
         self,
         node: int,
         present_state: Handover,
-        call: Callable[[int], SealedStream],
+        call: Callable[[int], EncryptedStream],
         notify: Callable[[NodeEvent], None],
     ) -> None:
         self._node = node

@@ -80,7 +80,7 @@ def fit_routes(
 
 
 def _connect_lanes(job: World, epoch: int, neighbors: list[int]) -> ThreadLanes:
-    """Make links of their own for each lane, all through main memory."""
+    """Make links of their own for each lane, all through CPU memory."""
     job = replace(job, backend=None)
     with ExitStack() as opened:
         wires = []

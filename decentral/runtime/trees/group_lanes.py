@@ -35,7 +35,7 @@ def read_backend(group: Any, device: torch.device) -> str:
 
 
 def find_message_device(group: Any, device: torch.device) -> torch.device:
-    """Return the device from which a group sends a device's tensors to single ranks: gloo sends only main memory."""
+    """Return the device from which a group sends a device's tensors to single ranks: gloo sends only CPU memory."""
     return torch.device("cpu") if "gloo" in read_backend(group, device) else device
 
 

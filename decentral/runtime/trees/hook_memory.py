@@ -44,7 +44,7 @@ class HookMemory:
         self._places: dict[int, int] = {}  # in the order of buckets, by the number of a parameter
 
     def save(self, bits: BitSetting) -> dict[str, Any]:
-        """Return a copy of the memory, in main memory."""
+        """Return a copy of the memory, in CPU memory."""
         self._pick_own_errors()
         own = (self._ranks_per_node, self.current.copy_errors())
         if self._unassigned and not self.current.errors:

@@ -11,7 +11,7 @@ from decentral.algorithms import ROBUST_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.loop.arguments import settings
 from decentral.integrations.loop.session import Session
-from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.barrier import Place
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import Loop, in_sessions
 from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS

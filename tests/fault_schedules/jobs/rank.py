@@ -91,10 +91,10 @@ class ScriptRank(Rank):
             decentral.shutdown()
             return Fate.TROUBLE
         except LostNeighborError:
-            is_left_out = self.world.is_left_out(self.number)
-            self.sleep(0.0 if is_left_out else LINGER_S)
+            is_evicted = self.world.is_evicted(self.number)
+            self.sleep(0.0 if is_evicted else LINGER_S)
             has_cause = ending.read_cause() is not None
-            if not (has_cause or is_left_out):
+            if not (has_cause or is_evicted):
                 raise
             decentral.shutdown()
             return Fate.TROUBLE if has_cause else Fate.FAILED

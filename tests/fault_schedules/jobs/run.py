@@ -111,7 +111,7 @@ class Job(Network):
     def _supervise(self, host: Host) -> None:
         if not host.is_up:
             return
-        host.spread_news()  # after a partition, or the loss of an arbiter
+        host.spread_news()  # after a partition, or the loss of a leader
         rank = host.process
         if (cause := host.ending.read_cause()) is not None:
             self._causes.setdefault(host.number, cause)

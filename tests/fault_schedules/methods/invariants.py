@@ -94,7 +94,7 @@ class Refusals(Invariant):
 
     def on_refusal(self, process: Process, packet: Packet) -> None:
         require(packet.is_damaged, f"node {process.number} refuses a sound message")
-        self.refusals[process, packet.sender] += not process.membership.is_left_out
+        self.refusals[process, packet.sender] += not process.membership.is_evicted
 
     def on_connect(self, process: Process, other: Process) -> None:
         refusals = max(self.refusals[process, other.number], self.refusals[other, process.number])

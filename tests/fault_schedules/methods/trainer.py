@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.interface.peer import Gradient, LossAndGradient, Peer
 from tests.fault_schedules.methods.catalog import LR
 from tests.fault_schedules.methods.schedule import CALM_S, Crash
@@ -45,7 +45,7 @@ class Trainer(CoreRank):
         except ExcludedNodeError:
             run.crash(Crash(self.number, run.now_s, run.now_s + RESTART_S))
             return
-        with suppress(ExcludedNodeError, LostMeetingError):
+        with suppress(ExcludedNodeError, LostBarrierError):
             self.replica.drain()
         run.recovery.finished.add(self)
 
@@ -59,7 +59,7 @@ class Trainer(CoreRank):
         self.build_replica(replace(run.method.algorithm, local=self.local).for_topology(topology), peer)
 
     def _prepare(self) -> None:
-        if self.membership.is_left_out:
+        if self.membership.is_evicted:
             self._set_part(takes_part=False)
         self.replica.prepare()
         self._set_part(takes_part=True)

@@ -17,7 +17,7 @@ class Host:
     """One boot of a host: its supervisor's replica, with the `Keys` of a store. Only simulated threads wait for it.
 
     Attributes:
-        since: orders the hosts by age; the oldest of those that reach each other is their arbiter.
+        since: orders the hosts by age; the oldest of those that reach each other is their leader.
         process: the host's latest, or None.
     """
 
@@ -47,7 +47,7 @@ class Host:
         return self.replica.read(key) or ""
 
     def spread_news(self) -> None:
-        """Decide the open proposals if this host is an arbiter, and send its news soon."""
+        """Decide the open proposals if this host is a leader, and send its news soon."""
         network = self.network
         if self.replica.undecided and all(self.since < other.since for other in network.list_reachable(self)):
             self.replica.decide_all()

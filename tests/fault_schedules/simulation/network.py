@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from decentral.config import Transport
-from decentral.runtime.coordination.meeting import LOOK_S
+from decentral.runtime.coordination.barrier import LOOK_S
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import Observer
@@ -42,7 +42,7 @@ class Network(Observer):
         offers: by the text of `offer_state`, the process that offers a state, and the state as bytes.
     """
 
-    shortest_pause_s = LOOK_S + 0.001  # so that no rounding makes a meeting skip a look
+    shortest_pause_s = LOOK_S + 0.001  # so that no rounding makes a barrier skip a look
     bridge_weights: Sequence[float] = ()
 
     def __init__(self, seed: int, graph: nx.Graph, transport: Transport, delay_s: float) -> None:

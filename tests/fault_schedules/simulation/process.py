@@ -75,7 +75,7 @@ class Process(Listener):
 
     def on_rumor(self, rumor: Rumor) -> None:
         is_own_end = rumor.node == self.number and rumor.is_gone
-        require(self.membership.is_left_out or not is_own_end, f"node {self.number} takes a false rumor for its end")
+        require(self.membership.is_evicted or not is_own_end, f"node {self.number} takes a false rumor for its end")
         self.host.liveness.record(rumor, is_certain=is_own_end)
 
     def on_failure(self, failure: Failure) -> None:

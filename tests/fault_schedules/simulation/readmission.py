@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from decentral.errors import ExcludedNodeError
-from decentral.runtime.coordination.meeting import LOOK_S
+from decentral.runtime.coordination.barrier import LOOK_S
 from decentral.runtime.handover import Handover, Return
 from decentral.runtime.survival.protocol.link_policy import RETRY_INTERVAL_S
 from decentral.runtime.survival.protocol.notices import LinkRequest
@@ -70,16 +70,16 @@ class Readmission:
 
     def _ask(self, other: "Process", request: LinkRequest) -> Link | None:
         link = Link.build(self._process, other)
-        took_part = not other.membership.is_left_out
+        took_part = not other.membership.is_evicted
         answer = other.membership.answer_request(link.other, request)
-        if took_part and other.membership.is_left_out:
+        if took_part and other.membership.is_evicted:
             self._network.tell(Observer.on_yield, other, self._process)
         if not self.membership.take_answer(link, request, answer):
             return None
         self._network.tell(Observer.on_connect, self._process, other)
         return link
 
-    def come_back(self, _present_state: Handover) -> Return:
+    def rejoin(self, _present_state: Handover) -> Return:
         network = self._network
         membership = self.membership
         liveness = self._host.liveness
@@ -90,13 +90,13 @@ class Readmission:
                 break
             neighbors = sorted(membership.list_ways_back(), key=lambda j: (j != membership.guide, liveness.is_dead(j)))
             for neighbor in neighbors:
-                if (back := self._come_back_through(neighbor)) is not None:
+                if (back := self._rejoin_through(neighbor)) is not None:
                     network.counts["returns"] += 1
                     return back
             self._process.sleep(RETRY_INTERVAL_S)
         raise ExcludedNodeError(f"node {membership.node} cannot come back")
 
-    def _come_back_through(self, neighbor: int) -> Return | None:
+    def _rejoin_through(self, neighbor: int) -> Return | None:
         membership = self.membership
         keeps_model = membership.keeps_model
         fetched = _StateRequest(membership.round + 1)
@@ -123,5 +123,5 @@ class Readmission:
         return request
 
     def close(self, _deadline: float) -> None:
-        if not self.membership.is_left_out and self.membership.policy.standing.is_job:
+        if not self.membership.is_evicted and self.membership.policy.standing.is_job:
             self._host.ending.report_last_step()

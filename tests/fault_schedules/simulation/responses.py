@@ -41,7 +41,7 @@ class Responses:
 
     @property
     def _may_answer(self) -> bool:
-        return self.responder is not None and self._process.is_alive and not self._process.membership.is_left_out
+        return self.responder is not None and self._process.is_alive and not self._process.membership.is_evicted
 
     @property
     def is_busy(self) -> bool:

@@ -188,9 +188,9 @@ class Run(PatientNetwork):
     def _restart(self, dead: Streamer) -> None:
         node = Streamer(dead.host, self.schedule.mixer, torch.zeros_like(dead.x), returns=True)
         self._returning += 1
-        node.run(self._come_back, node)
+        node.run(self._rejoin, node)
 
-    def _come_back(self, node: Streamer) -> None:
+    def _rejoin(self, node: Streamer) -> None:
         node.join()
         self._returning -= 1
         self.may_copy.add(node.number)

@@ -10,7 +10,7 @@ from decentral.config import Transport
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED
 from decentral.integrations.loop.watch.step_guard import STEP_CHECKS
-from decentral.runtime.coordination import meeting
+from decentral.runtime.coordination import barrier
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.messaging import processor_budget, small_vectors
 
@@ -50,7 +50,7 @@ def _no_earlier_checkpointed_model() -> None:
 @pytest.fixture
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let ranks that wait for each other learn of the others' steps within milliseconds."""
-    monkeypatch.setattr(meeting, "LOOK_S", 0.01)
+    monkeypatch.setattr(barrier, "LOOK_S", 0.01)
 
 
 @pytest.fixture

@@ -53,8 +53,8 @@ def fork_ranks(count: int, work: Callable[..., None], *arguments: object) -> Non
     """Have torchrun's launcher fork ranks from this process, which then need not repeat its imports."""
     resolve_topology("complete", 2, None)  # the first call builds the schema of settings, and imports more
     gc.freeze()  # accelerate collects the garbage whenever a training begins
-    meeting = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
-    config = LaunchConfig(1, 1, nproc_per_node=count, max_restarts=0, start_method="fork", **meeting)
+    rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
+    config = LaunchConfig(1, 1, nproc_per_node=count, max_restarts=0, start_method="fork", **rendezvous)
     elastic_launch(config, work)(*arguments)
 
 

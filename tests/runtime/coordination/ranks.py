@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 from torch.distributed import HashStore
 
+from decentral.runtime.coordination.barrier import Members
 from decentral.runtime.coordination.ending import Ending
-from decentral.runtime.coordination.meeting import Members
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports

@@ -53,7 +53,7 @@ STOPS = WITH_COMMON_STEP | {
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.runtime.coordination.meeting.LOOK_S", 0.01)
+    monkeypatch.setattr("decentral.runtime.coordination.barrier.LOOK_S", 0.01)
 
 
 def run(name: str, work: Callable[[int, Stop], int]) -> list[int]:

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(90)
 
 
 @pytest.fixture
-def meeting(monkeypatch: pytest.MonkeyPatch) -> str:
+def rendezvous(monkeypatch: pytest.MonkeyPatch) -> str:
     """A free port, in the variable that `join` reads."""
     port = find_port()
     monkeypatch.setenv("MASTER_PORT", port)
@@ -45,11 +45,11 @@ def outcomes(size: int, digest_of: Callable[[int], int]) -> list[str]:
         return list(pool.map(told, range(size)))
 
 
-def test_ranks_meet_and_agree_on_what_the_first_says(meeting: str) -> None:
+def test_ranks_meet_and_agree_on_what_the_first_says(rendezvous: str) -> None:
     assert outcomes(3, lambda rank: 7) == ["runs/0"] * 3
 
 
-def test_a_rank_with_another_experiment_is_refused_and_named(meeting: str) -> None:
+def test_a_rank_with_another_experiment_is_refused_and_named(rendezvous: str) -> None:
     """Two ranks with other batch sizes would train to the end, and the curves would look plausible."""
     found = outcomes(3, lambda rank: 8 if rank == 2 else 7)
     assert (
@@ -67,19 +67,19 @@ def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> Non
 
 @pytest.mark.parametrize("rank", [0, 1])
 @pytest.mark.long_except("1")
-def test_a_rank_that_nobody_meets_gives_up(meeting: str, rank: int) -> None:
+def test_a_rank_that_nobody_meets_gives_up(rendezvous: str, rank: int) -> None:
     with pytest.raises(MissingEnvironmentError) as caught:
         join(rank, 2, timeout_s=0.2 if rank else 1.0)  # rank 0 has to start the store in that time
-    assert f"rank {rank} cannot reach the rendezvous at 127.0.0.1:{meeting}" in str(caught.value)
+    assert f"rank {rank} cannot reach the rendezvous at 127.0.0.1:{rendezvous}" in str(caught.value)
     assert "check MASTER_ADDR, MASTER_PORT" in str(caught.value)
 
 
-def test_ranks_without_a_meeting_point_are_told_what_to_set() -> None:
+def test_ranks_without_a_rendezvous_are_told_what_to_set() -> None:
     with pytest.raises(MissingEnvironmentError, match="Open MPI sets no rendezvous address; set MASTER_ADDR"):
         assert LaunchedRank("Open MPI", 0, 2, None, True, mpi=True).rendezvous_url
 
 
-def test_the_first_report_stays(meeting: str) -> None:
+def test_the_first_report_stays(rendezvous: str) -> None:
     """One node diverges, its neighbors lose it, theirs lose them: what helps is the first word, not the last."""
 
     def work(world: World) -> list[object]:
@@ -101,7 +101,7 @@ def test_the_first_report_stays(meeting: str) -> None:
 
 
 @pytest.mark.long
-def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
+def test_a_report_survives_a_store_that_is_gone(rendezvous: str) -> None:
     """Rank 0 keeps the store. Where it died first, the others' reports must not hide why they end."""
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda rank: join(rank, 2, timeout_s=5.0), range(2))
@@ -113,11 +113,13 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
 
 
 @pytest.mark.long
-def test_a_port_of_another_program_is_named_on_every_rank(meeting: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_of_another_program_is_named_on_every_rank(rendezvous: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts connections and says nothing, for which torch would wait for ever."""
-    monkeypatch.setattr("decentral.runtime.launch.rendezvous.meeting._GRACE_S", 0.5)
-    with socket.create_server(("127.0.0.1", int(meeting))):
-        with pytest.raises(MissingEnvironmentError, match=f"another program on this host uses port {meeting}; set MAS"):
+    monkeypatch.setattr("decentral.runtime.launch.rendezvous.store_rendezvous._GRACE_S", 0.5)
+    with socket.create_server(("127.0.0.1", int(rendezvous))):
+        with pytest.raises(
+            MissingEnvironmentError, match=f"another program on this host uses port {rendezvous}; set MAS"
+        ):
             join(0, 2, timeout_s=1.0)
         with pytest.raises(MissingEnvironmentError, match="but a program other than rank 0 answers there; set MAS"):
             join(1, 2, timeout_s=1.0)

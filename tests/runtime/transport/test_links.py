@@ -114,11 +114,11 @@ def test_nobody_there_is_told_within_the_time_to_connect(degree: int, store: str
     another node waits for. So each thread has its own, and all links share one deadline.
     """
     timeout = timedelta(seconds=PATIENCE_S)
-    meeting = HashStore() if store == "memory" else TCPStore("127.0.0.1", 0, is_master=True, timeout=timeout)
+    rendezvous = HashStore() if store == "memory" else TCPStore("127.0.0.1", 0, is_master=True, timeout=timeout)
     device = create_gloo_device(None, one_machine=True)
     began = monotonic()
     with pytest.raises(LostNeighborError) as caught:
-        Connector(3, meeting, device, timeout_s=1.5, transport=wire).connect(range(4, 4 + degree))
+        Connector(3, rendezvous, device, timeout_s=1.5, transport=wire).connect(range(4, 4 + degree))
     assert monotonic() - began < 10.0, "one after the other they take 12 s"
     assert str(caught.value) == (
         "node 3 could not connect to node 4 within 1.5 s (no answer); "

@@ -15,7 +15,7 @@ from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
-from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
+from decentral.runtime.launch.rendezvous.endpoint_rendezvous import meet_endpoints
 from decentral.runtime.launch.rendezvous.shared_secret import share_secret
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World

@@ -15,7 +15,7 @@ from decentral.runtime.handover import Handover
 from decentral.runtime.transport import state_transfer
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_transfer import NEVER, Copy, StateFetch, TurnedAwayError, serve_state
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 from tests.runtime.transport.tcp.endpoints import PATIENCE_S, connect_ends
 
 pytestmark = pytest.mark.timeout(60)
@@ -73,9 +73,9 @@ class Neighbor:
                 together.wait(PATIENCE_S)
         return outcome
 
-    def answer(self) -> SealedStream:
+    def answer(self) -> EncryptedStream:
         own, other = connect_ends()
-        stream = SealedStream(own)
+        stream = EncryptedStream(own)
         send = stream.send
 
         def count(*messages: bytes) -> None:
@@ -88,7 +88,7 @@ class Neighbor:
 
         stream.send = count  # type: ignore[assignment, method-assign]
         Thread(target=serve, daemon=True).start()
-        return SealedStream(other, PATIENCE_S)
+        return EncryptedStream(other, PATIENCE_S)
 
 
 def begin_fetch(neighbors: list[Neighbor], frozen: Tensor, lines: list[str] | None = None) -> StateFetch:

@@ -2,7 +2,7 @@
 
 Unequal models, methods or arguments are errors; unequal optimizers and numbers of steps are warnings. `Session.wrap`
 calls most of these functions, on all ranks together. Their argument `run_number` counts the models that the job has
-wrapped, and keeps their meetings apart.
+wrapped, and keeps their barriers apart.
 """
 
 import json

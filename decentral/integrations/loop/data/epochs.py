@@ -5,7 +5,7 @@ of `StepLoop`. After each part the nodes meet, and tell what they have left. The
 a script that was started again finds it, and so goes through the same parts.
 
 A node without a batch waits at the end of the part, if no other node needs its steps. Otherwise it asks all to end the
-part, and takes part in later steps without a gradient. Under `survive`, the nodes at the meeting deal the unused
+part, and takes part in later steps without a gradient. Under `survive`, the nodes at the barrier deal the unused
 batches of common data out anew instead, so that they also take over those of a failed node.
 """
 
@@ -21,25 +21,25 @@ from decentral.errors import ExcludedNodeError
 from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH, Feed
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.watch.watcher import Watcher
+from decentral.runtime.coordination.barrier import Place
 from decentral.runtime.coordination.data_position import Spans, count_numbers, join_spans
-from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.launch.world import World
 
 _CALL = "the end of its batches"
 
 
 class Standing(NamedTuple):
-    """Where the job is in its data, as all nodes know it after a meeting."""
+    """Where the job is in its data, as all nodes know it after a barrier."""
 
     epoch: int
     used: int  # batches that the nodes have used in this epoch
     left: int  # the most batches that any node may yet use; 0 at the end of the epoch
-    job_step: int  # at the meeting
-    members: frozenset[int]  # the nodes that have come to the meeting
+    job_step: int  # at the barrier
+    members: frozenset[int]  # the nodes that have come to the barrier
 
     @property
     def nodes(self) -> int:
-        """How many nodes have come to the meeting."""
+        """How many nodes have come to the barrier."""
         return len(self.members)
 
 
@@ -59,7 +59,7 @@ class EpochLoop:
     """Runs the epochs of one wrapped optimizer. All ranks make the same calls.
 
     Attributes:
-        standing: as of the last meeting; None before the first.
+        standing: as of the last barrier; None before the first.
     """
 
     def __init__(self, world: World, watcher: Watcher, loop: StepLoop, feed: Feed) -> None:
@@ -70,7 +70,7 @@ class EpochLoop:
         self._loop = loop
         self.feed = feed
         self.standing: Standing | None = None
-        self._rollbacks = 0  # loads of a checkpoint after the first meeting, which then meet anew
+        self._rollbacks = 0  # loads of a checkpoint after the first barrier, which then meet anew
 
     def load_position(self, position: Mapping[str, Any] | None) -> None:
         """Go on from what the feed's `state_dict` has returned. After the first epoch has begun, all ranks load."""
@@ -121,7 +121,7 @@ class EpochLoop:
         loop = self._loop
         replica = self._replica
         may_leave = replica.is_asynchronous and replica.node.algorithm.never_waits and not replica.works_on_request
-        # A node that has missed the meeting may have no share, and asks for another meeting.
+        # A node that has missed the barrier may have no share, and asks for another barrier.
         is_counted = self._world.rank in self.standing.members and self.standing.left < UNKNOWN_LENGTH
         has_run_out = is_counted and not replica.works_on_request and not self._has_batch()
         with closing(loop.iterate_open_part(self.standing.job_step + steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
@@ -135,7 +135,7 @@ class EpochLoop:
                 if not (may_leave or has_run_out or self._has_batch()):
                     has_run_out = True
                     loop.request_end()
-        with suppress(ExcludedNodeError):  # the node comes back before its next step
+        with suppress(ExcludedNodeError):  # the node rejoins before its next step
             loop.finish_left_loop()
 
     def _has_batch(self) -> bool:
@@ -156,7 +156,7 @@ class EpochLoop:
         current = [row for row in rows if row.epoch == epoch]
         working = [row for row in current if not row.is_idle] or current
         used = max(row.used for row in current)
-        job_step = min(row.job_step for row in rows)  # a node may come back for a later round
+        job_step = min(row.job_step for row in rows)  # a node may rejoin for a later round
         left = max(row.left for row in working)
         if all(row.spans is not None for row in current):
             spans = join_spans(*(row.spans or () for row in current))

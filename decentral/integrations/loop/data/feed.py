@@ -209,7 +209,7 @@ class Feed:
 
     def iterate_endlessly(self) -> Iterator[Any]:
         """Yield batches, and go on to the next epoch whenever this one has none left for this node."""
-        self.position.shares_work |= self._world.transport.survive  # no meeting deals out a failed node's share
+        self.position.shares_work |= self._world.transport.survive  # no barrier deals out a failed node's share
         while True:
             while batches := self.take():
                 yield batches[0]

@@ -15,7 +15,7 @@ from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
 from decentral.integrations.loop.watch.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.backward_pass import is_in_backward
-from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.barrier import Place
 from decentral.runtime.launch.world import World
 from decentral.runtime.replica.user_optimizer import Closure
 from decentral.runtime.shards import get_shard

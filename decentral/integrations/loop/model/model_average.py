@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.common_buffers import list_copied, list_statistics, merge_buffers, read_buffers
-from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.barrier import Place
 from decentral.runtime.coordination.reports import Activity, Position
 from decentral.runtime.events import NodeEvent, log_event
 from decentral.runtime.launch.world import World
@@ -37,7 +37,7 @@ _PLACE = "decentral.evaluate_averaged"
 class LastAverage(NamedTuple):
     """The latest average whose evaluation all living nodes have finished."""
 
-    vector: Tensor | None  # (d,) in main memory; kept only by the first living node, and only if that is not node 0
+    vector: Tensor | None  # (d,) in CPU memory; kept only by the first living node, and only if that is not node 0
     step_count: int  # this node's steps at the time of the average
 
 
@@ -69,7 +69,7 @@ class ModelAverage:
     node_count: int = 0
     _average_count: int = 0
     _position: Position = field(default_factory=Position)  # at the latest entry into an average, or exit from it
-    _was_alone: bool = False  # at the last average; so a script that comes back warns once, not at each average
+    _was_alone: bool = False  # at the last average; so a script that rejoins warns once, not at each average
     _has_told_of_line: bool = False
     _last: LastAverage | None = None
     _merged_at: float = field(default_factory=monotonic)
@@ -113,7 +113,7 @@ class ModelAverage:
         self._advance_position()
         if not is_alone:
             with (
-                suppress(ExcludedNodeError, LostMeetingError),  # the node trains on, or comes back
+                suppress(ExcludedNodeError, LostBarrierError),  # the node trains on, or rejoins
                 self.driver.report_activity(Activity.WAITING, f"{_PLACE}, at its end"),
             ):
                 self.watcher.common.compare_at_barrier(patience_s, follows_job_step=self.optimizer.loop.calls > 0)
@@ -178,14 +178,14 @@ class ModelAverage:
             is_alone = self.optimizer.loop.is_behind
             with (
                 self.driver.report_activity(Activity.WAITING, _PLACE),
-                self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError),
+                self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostBarrierError),
             ):
                 average = self._read_own_model() if is_alone else self._compute_average(matching)
             nodes = () if is_alone else self.driver.living_nodes
-        except (ExcludedNodeError, LostMeetingError) as error:
+        except (ExcludedNodeError, LostBarrierError) as error:
             is_alone = True
             average = self._read_own_model()
-            nodes = None if isinstance(error, LostMeetingError) else ()
+            nodes = None if isinstance(error, LostBarrierError) else ()
         self.node_count = len({*nodes}.difference(self._listeners)) if nodes else 1
         self._tell_listeners()
         self._was_alone = is_alone

@@ -1,7 +1,7 @@
 """Keeps learning-rate schedulers at the job's step, in a loop of `optimizer.steps`.
 
 A pass is one run of the loop's body on this node. A node may have more or fewer passes than the job has steps: with
-asynchronous methods, or after it has come back. `LoopSchedulers` then corrects the schedulers before each pass.
+asynchronous methods, or after it has rejoined. `LoopSchedulers` then corrects the schedulers before each pass.
 """
 
 from collections.abc import Mapping, Sequence
@@ -137,7 +137,7 @@ class LoopSchedulers:
             scheduler.follow(step)
 
     def list_states(self) -> list[dict[str, Any]]:
-        """Return the schedulers' states, for a node that comes back."""
+        """Return the schedulers' states, for a node that rejoins."""
         return [scheduler.state_dict() for scheduler in self._followed]
 
     def load_states(self, states: Sequence[Mapping[str, Any]]) -> None:

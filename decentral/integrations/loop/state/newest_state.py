@@ -21,7 +21,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.schedulers import find_schedulers
-from decentral.runtime.coordination.meeting import Absence, Outcome, Place
+from decentral.runtime.coordination.barrier import Absence, Outcome, Place
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful
 from decentral.runtime.launch.world import World
@@ -97,7 +97,7 @@ class NewestState:
         """Return whether this node starts the job with the nodes that have met, whose steps are given."""
         return True
 
-    def _check_meeting(self, place: Place, outcome: Outcome) -> None:
+    def _check_barrier(self, place: Place, outcome: Outcome) -> None:
         self._coordination.require_all(place, outcome)
 
     def _give_up(self, failure: str) -> None:
@@ -110,14 +110,14 @@ class NewestState:
         outcome = self._coordination.meet(place, step)
         if outcome.absence is Absence.PAST:
             return {}
-        self._check_meeting(place, outcome)
+        self._check_barrier(place, outcome)
         return outcome.values
 
     def _meet(self, name: str, value: str, nodes: Collection[int]) -> dict[int, str]:
         """Meet some nodes while the newest state is passed on, and return the values of those that have come."""
         place = Place(name, FIRST_LOOP, self.world.transport.timeout_s)
         outcome = self._coordination.meet(place, value, nodes)
-        self._check_meeting(place, outcome)
+        self._check_barrier(place, outcome)
         return outcome.values
 
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
@@ -169,7 +169,7 @@ class NewestState:
         return Handover.build(self.replica.state, None, self.replica.round, self.replica.origin, 0.0, holders)
 
     def _take(self, source: int, holders: Mapping[str, Stateful]) -> bool:
-        """Fetch and load the state of node `source`; return False if that fails and this node will come back later."""
+        """Fetch and load the state of node `source`; return False if that fails and this node will rejoin later."""
         world = self.world
         offer = self._meet(f"offer/{world.rank}", "", (source, world.rank)).get(source)
         try:

@@ -70,7 +70,7 @@ class StateSaver:
         return self.replica.model
 
     def save(self) -> dict[str, Any]:
-        """Return a copy of the state in main memory, which `torch.load` reads with `weights_only=True`.
+        """Return a copy of the state in CPU memory, which `torch.load` reads with `weights_only=True`.
 
         Raises:
             ConfigError: a round is under way that has already changed the model or sent messages, or the state has a

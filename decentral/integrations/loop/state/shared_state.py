@@ -1,4 +1,4 @@
-"""The state that a node which comes back takes from a neighbor, besides the trained parameters.
+"""The state that a node which rejoins takes from a neighbor, besides the trained parameters.
 
 Each part is an object with `state_dict` and `load_state_dict`: the model's untrained tensors, the optimizer, and what
 the script shares itself, such as a scheduler.
@@ -78,7 +78,7 @@ class SharedOptimizer:
 
 
 def check_shareable(name: str, holder: Any, x: Tensor) -> None:
-    """Raise ConfigError now if the state of `holder` could not be sent later to a node that comes back.
+    """Raise ConfigError now if the state of `holder` could not be sent later to a node that rejoins.
 
     Args:
         name: the name under which the state is shared.

@@ -1,6 +1,6 @@
 """Lets a rank that loads weights or saves find out whether all other ranks do the same.
 
-Each vote is a meeting (`coordination/meeting.py`), to which a rank comes only when it does such a thing. So ordinary
+Each vote is a barrier (`coordination/barrier.py`), to which a rank comes only when it does such a thing. So ordinary
 steps cost no message.
 """
 
@@ -10,7 +10,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from decentral.patches.collective_count import count_collectives
-from decentral.runtime.coordination.meeting import SPARE_STEPS, Place
+from decentral.runtime.coordination.barrier import SPARE_STEPS, Place
 from decentral.runtime.coordination.reports import Position
 from decentral.runtime.launch.world import World
 from decentral.runtime.replica.replica import Replica
@@ -43,7 +43,7 @@ class Votes:
     def gather_in_step(self, vote: Vote) -> list[Vote] | None:
         """With a synchronous method, return all ranks' votes sorted by node; None if a rank steps without one.
 
-        A rank that has come back counts its steps differently, so there is no vote once a rank has been lost.
+        A rank that has rejoined counts its steps differently, so there is no vote once a rank has been lost.
 
         Raises:
             LostNeighborError: a rank failed, or did not reach the step in time.

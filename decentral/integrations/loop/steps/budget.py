@@ -7,7 +7,7 @@ from dataclasses import dataclass
 class Budget:
     """Where one call of `optimizer.steps` starts and ends. All nodes have the same budget.
 
-    Steps are those of the job (`StepLoop.job_step`). A node that comes back takes these fields from a neighbor.
+    Steps are those of the job (`StepLoop.job_step`). A node that rejoins takes these fields from a neighbor.
 
     Attributes:
         call: number of the call among the optimizer's calls, from 1; 0 before the first call.

@@ -1,7 +1,7 @@
 """Implements `decentral.finish_steps`, for ranks that take different numbers of steps, as torch's `Join` does for DDP.
 
 A rank has *joined* once it has taken its last step and called `finish_steps`. It then keeps taking part in the rounds
-of the other ranks, without a gradient, until all ranks have joined. The call is a meeting, and the reports of the
+of the other ranks, without a gradient, until all ranks have joined. The call is a barrier, and the reports of the
 absent ranks tell which rounds they have begun.
 """
 
@@ -13,7 +13,7 @@ from torch import nn
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.wrapped_model import WrappedModel
-from decentral.runtime.coordination.meeting import Meeting, Place
+from decentral.runtime.coordination.barrier import Barrier, Place
 from decentral.runtime.coordination.waits import choose_pause
 
 _CALL = "decentral.finish_steps"
@@ -60,14 +60,14 @@ def _serve_until_all_join(models: Sequence[WrappedModel]) -> dict[int, list[int]
     coordination = first.driver.coordination
     first.join_count += 1
     place = Place(f"join/{first.join_count}", _CALL, first.world.transport.timeout_s)
-    meeting = coordination.open_meeting(place, [model.replica.round for model in models])
-    with coordination.attend(meeting, asks_at_once=True) as while_waiting:
+    barrier = coordination.open_barrier(place, [model.replica.round for model in models])
+    with coordination.attend(barrier, asks_at_once=True) as while_waiting:
         served_at = monotonic()
-        while (outcome := meeting.advance(monotonic(), looks=True)) is None:
-            if _take_due_round(models, _list_begun_rounds(models, meeting)):
+        while (outcome := barrier.advance(monotonic(), looks=True)) is None:
+            if _take_due_round(models, _list_begun_rounds(models, barrier)):
                 served_at = monotonic()
             else:
-                while_waiting(meeting)
+                while_waiting(barrier)
                 sleep(choose_pause(monotonic() - served_at))
         coordination.require_all(place, outcome)
         while _take_due_round(models, [*outcome.values.values()]):
@@ -75,11 +75,11 @@ def _serve_until_all_join(models: Sequence[WrappedModel]) -> dict[int, list[int]
     return outcome.values
 
 
-def _list_begun_rounds(models: Sequence[WrappedModel], meeting: Meeting) -> list[list[int]]:
+def _list_begun_rounds(models: Sequence[WrappedModel], barrier: Barrier) -> list[list[int]]:
     """Return the rounds of each model at the nodes that have joined, and those that absent nodes have begun."""
-    reports = meeting.list_absent_reports()
+    reports = barrier.list_absent_reports()
     absent = [[report.begun_rounds.get(str(model.run_number), 0) for model in models] for report in reports]
-    return [*meeting.values.values(), *absent]
+    return [*barrier.values.values(), *absent]
 
 
 def _take_due_round(models: Sequence[WrappedModel], begun_rounds: Sequence[Sequence[int]]) -> bool:

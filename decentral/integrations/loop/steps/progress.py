@@ -5,7 +5,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from decentral.errors import LostNeighborError
-from decentral.runtime.coordination import meeting
+from decentral.runtime.coordination import barrier
 from decentral.runtime.coordination.reporter import Progress
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class ScriptProgress:
         waits_since = min((since for model in models if (since := _find_wait(model)) is not None), default=None)
         position = wrapped.average.position
         since = _find_wait(wrapped)
-        if since is not None and monotonic() - since > meeting.LOOK_S and not wrapped.replica.is_asynchronous:
+        if since is not None and monotonic() - since > barrier.LOOK_S and not wrapped.replica.is_asynchronous:
             position = max(position, position._replace(rounds=wrapped.replica.committed, averages=0))
         return Progress(position, wrapped.replica.step_count, begun_rounds, waits_since)
 

@@ -11,7 +11,7 @@ from decentral.runtime.replica.user_optimizer import Closure
 
 
 class SurvivingDDPWatcher(DDPWatcher):
-    """A `DDPWatcher` whose node may be left out and come back; its bases document the methods."""
+    """A `DDPWatcher` whose node may be evicted and rejoin; its bases document the methods."""
 
     _reducer: SurvivingGradients
 

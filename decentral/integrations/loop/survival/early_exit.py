@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from decentral.errors import LostNeighborError
 from decentral.integrations.loop.wrapped_model import WrappedModel, find_ending_error
+from decentral.runtime.coordination.barrier import SPARE_STEPS, Absence, Place
 from decentral.runtime.coordination.ending import Fate
-from decentral.runtime.coordination.meeting import SPARE_STEPS, Absence, Place
 from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.transport.store.errors import StoreError
 

@@ -60,7 +60,7 @@ def keep_last_model(average: ModelAverage, health: SurvivingHealth) -> dict[str,
 
 
 def _copy_weights(model: FlatModel, vector: Tensor | None) -> dict[str, Tensor]:
-    """Return copies of the tensors in the module's state dict, unsharded and in main memory.
+    """Return copies of the tensors in the module's state dict, unsharded and in CPU memory.
 
     Args:
         vector: `(d,)`, values to use in place of the trained parameters; None for the present values.
@@ -104,7 +104,7 @@ class LastModel:
         return is_saver
 
     def rescue(self) -> None:
-        """Write the kept weights to a file, unless the script has saved them or node 0 comes back to save them."""
+        """Write the kept weights to a file, unless the script has saved them or node 0 rejoins to save them."""
         world = self._world
         if self.health is None or self.weights is None or not world.ranks.is_first:
             return
@@ -141,12 +141,12 @@ def _holds(file: Path, weights: dict[str, Tensor]) -> bool:
 
 
 def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
-    """Offer the weights to node 0 if it is coming back; return whether node 0 has run its script to the end."""
+    """Offer the weights to node 0 if it is rejoining; return whether node 0 has run its script to the end."""
     ending = world.open_ending()
 
     def is_decided() -> bool:
         fate = ending.read_exit(0).fate
-        return fate is Fate.FINISHED or (world.is_left_out(0) and fate is not Fate.RESTARTED)
+        return fate is Fate.FINISHED or (world.is_evicted(0) and fate is not Fate.RESTARTED)
 
     if not is_decided():
         line = f"node {world.rank} is waiting for node 0 to rejoin and fetch the final model"
@@ -158,7 +158,7 @@ def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
 
 
 def take_last_model(world: World, model: FlatModel) -> bool:
-    """If this is node 0 and has come back after the run's end, load the last model; return whether it was loaded."""
+    """If this is node 0 and has rejoined after the run's end, load the last model; return whether it was loaded."""
     ending = world.open_ending()
     if not (world.returns and world.rank == 0 and world.ranks.size == 1 and ending.is_training_over()):
         return False

@@ -1,7 +1,7 @@
 """The agreement on the newest checkpoint under `survive`, where nodes may miss the start of the job.
 
 A node that comes to a running job with a newer checkpoint takes the lead: it trains on from its own state, and the
-other nodes leave and come back with that state (`link_policy.py`). A checkpoint of the running job itself is
+other nodes leave and rejoin with that state (`link_policy.py`). A checkpoint of the running job itself is
 never newer, even if it stems from a minority that has run ahead.
 """
 
@@ -13,7 +13,7 @@ import torch
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.state.newest_state import FIRST_LOOP, NewestState
-from decentral.runtime.coordination.meeting import Outcome, Place
+from decentral.runtime.coordination.barrier import Outcome, Place
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.survival.node import SurvivingNode
@@ -76,7 +76,7 @@ class SurvivingNewestState(NewestState):
         self.driver.membership.update_standing(resumed_step=max(steps.values(), default=0))
         return True
 
-    def _check_meeting(self, place: Place, outcome: Outcome) -> None:
+    def _check_barrier(self, place: Place, outcome: Outcome) -> None:
         """Go on with the nodes that have come."""
 
     def _give_up(self, failure: str) -> None:

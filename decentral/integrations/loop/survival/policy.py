@@ -34,7 +34,7 @@ from decentral.runtime.transport.link_errors import BrokenCollectiveError
 class SurvivingCrashReport(CrashReport):
     """A `CrashReport` that lets the job go on without this node if it can.
 
-    It can if the node has trouble of its own, such as a full disk, has diverged, was left out, or has not come back.
+    It can if the node has trouble of its own, such as a full disk, has diverged, was evicted, or has not rejoined.
     """
 
     def __init__(self, world: World, progress: ScriptProgress, is_wrapped: Callable[[Any], bool]) -> None:
@@ -50,7 +50,7 @@ class SurvivingCrashReport(CrashReport):
             return False
         if self._report_own_trouble(error):
             return True
-        return isinstance(error, DivergedError) or self._world.is_left_out(self._world.rank)
+        return isinstance(error, DivergedError) or self._world.is_evicted(self._world.rank)
 
 
 def _advise_supervisor() -> None:

@@ -1,4 +1,4 @@
-"""`optimizer.steps` under `survive`: before each step, a node that was left out comes back, and joins the job's loop.
+"""`optimizer.steps` under `survive`: before each step, an evicted node rejoins the job, and takes up its loop.
 
 Such a node takes a neighbor's budget. If the job is in a later loop, the script's loops are empty until it is there.
 """
@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.errors import ExcludedNodeError, LostBarrierError
 from decentral.integrations.loop.steps.budget import Budget
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
@@ -27,10 +27,10 @@ from decentral.runtime.survival.node import SurvivingNode
 
 
 class SurvivingLoop(StepLoop):
-    """A `StepLoop` whose node may be left out and come back. Methods without a docstring have one in `StepLoop`.
+    """A `StepLoop` whose node may be evicted and rejoin. Methods without a docstring have one in `StepLoop`.
 
     Args:
-        take_last_model: loads the job's last model if this node has come back too late; returns whether it did. The
+        take_last_model: loads the job's last model if this node has rejoined too late; returns whether it did. The
             loop then `is_over`.
     """
 
@@ -54,13 +54,13 @@ class SurvivingLoop(StepLoop):
         self._job_stop = self._driver.membership.agreement  # for `decentral stop`, with a synchronous method
         self._job_stop.patience_s = 2 * world.transport.patience_s
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
-        self._replica.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
+        self._replica.shared["steps"] = self  # a node that rejoins gets a neighbor's `state_dict` of this class
 
     @property
     def is_behind(self) -> bool:
         """Whether the job is further along in the script than this node, so that no node waits for it here.
 
-        All ranks of the node must read this together: if one of them is left out of the run, the others leave too.
+        All ranks of the node must read this together: if one of them is evicted, the others leave too.
         """
         return self._driver.leave_together() or self._watcher.has_just_returned or self._calls < self._budget.call
 
@@ -72,7 +72,7 @@ class SurvivingLoop(StepLoop):
             super()._warn_of_lost_step(optimizer)
 
     def _finish_last_loop(self) -> None:
-        with suppress(ExcludedNodeError):  # the node comes back before its first step
+        with suppress(ExcludedNodeError):  # the node rejoins before its first step
             super()._finish_last_loop()
 
     def _before_passes(self) -> None:
@@ -92,9 +92,9 @@ class SurvivingLoop(StepLoop):
                 return False
             try:
                 return self._has_budget()
-            except ExcludedNodeError:  # the node comes back in `_join_job`
+            except ExcludedNodeError:  # the node rejoins in `_join_job`
                 if is_timed:
-                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
+                    self._budget.end += 1  # `admit_until` lets the node rejoin only for a round before the end
         return True
 
     def _is_timed(self) -> bool:
@@ -102,11 +102,11 @@ class SurvivingLoop(StepLoop):
         return self._budget.seconds is not None and not self._replica.is_asynchronous
 
     def _limit_returns(self) -> None:
-        """Let no node come back for a round after the next comparison of clocks, which may end a timed loop."""
+        """Let no node rejoin for a round after the next comparison of clocks, which may end a timed loop."""
         self._node.admit_until(self._budget.end if self._is_timed() else NO_END)
 
     def _join_job(self) -> bool:
-        """Take the lead or come back if this node is left out; return False if this loop is over for the node."""
+        """Take the lead or rejoin if this node is evicted; return False if this loop is over for the node."""
         if self.newest_state.is_newer_than_job():
             if self._budget.seconds is None and self.job_step >= self._budget.end:
                 return False
@@ -138,13 +138,13 @@ class SurvivingLoop(StepLoop):
         return bool(self._max_in_node(self._driver.is_stop_requested))
 
     def _gather_clocks(self, own_s: float) -> list[float]:
-        clocks = [own_s]  # after a LostMeetingError, each node ends by its own clock
-        with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostMeetingError):
+        clocks = [own_s]  # after a LostBarrierError, each node ends by its own clock
+        with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostBarrierError):
             clocks = super()._gather_clocks(own_s)
         return [spent_s for spent_s in clocks if not isnan(spent_s)]
 
     def _leave(self) -> None:
-        with suppress(ExcludedNodeError):  # the node comes back before its next step
+        with suppress(ExcludedNodeError):  # the node rejoins before its next step
             super()._leave()
 
     def _close(self, *, is_complete: bool) -> None:
@@ -152,7 +152,7 @@ class SurvivingLoop(StepLoop):
         self._node.admit_until(NO_END)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the budget, the time spent and the schedulers' states, for a node that comes back."""
+        """Return the budget, the time spent and the schedulers' states, for a node that rejoins."""
         done = self._budget.done if self._total is None else self._total.steps
         return {
             "budget": asdict(self._budget) | {"done": done},

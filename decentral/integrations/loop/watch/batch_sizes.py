@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.module_hooks import watch_inputs
-from decentral.runtime.coordination.meeting import MOST_WATCHED
+from decentral.runtime.coordination.barrier import MOST_WATCHED
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.events import log_event
 

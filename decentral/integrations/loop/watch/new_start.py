@@ -26,7 +26,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
+from decentral.errors import ConfigError, ExcludedNodeError, LostBarrierError, Notice, find_stack_level
 from decentral.integrations.loop.state.votes import Vote, Votes
 from decentral.integrations.loop.watch.first_gradient import fingerprint
 from decentral.integrations.loop.watch.load_detection import Load, LoadDetector
@@ -263,7 +263,7 @@ class NewStart:
         stale_nodes = self._votes.count_between_steps(call, step, says_yes=is_stale)
         if stale_nodes:
             self.replica.node.guard.forget()
-            with suppress(ExcludedNodeError, LostMeetingError):  # the node restarts without those that are missing
+            with suppress(ExcludedNodeError, LostBarrierError):  # the node restarts without those that are missing
                 self.replica.drain()
             self.model.write_weights(weights)
             self.replica.restart()

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from decentral.errors import ConfigError
 from decentral.patches.collective_count import count_collectives, may_wait_for_collective, name_collective
-from decentral.runtime.coordination.meeting import MOST_WATCHED
+from decentral.runtime.coordination.barrier import MOST_WATCHED
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event

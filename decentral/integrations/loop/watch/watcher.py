@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.errors import ConfigError, ExcludedNodeError, LostBarrierError, LostNeighborError
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.data.receipts import Receipts
 from decentral.integrations.loop.measurement.step_log import StepLog
@@ -71,7 +71,7 @@ class Watcher:
         is_in_no_sync: whether the latest forward pass was within `model.no_sync()`.
         has_exited: True if the script has called `sys.exit` within a round, as the handler of a signal may.
         has_just_returned: True from the node's return to the job until it begins a round with the others.
-        before_return: called before the node may give up its state for a neighbor's, to come back to the job.
+        before_return: called before the node may give up its state for a neighbor's, to rejoin the job.
         receipts: of the batches in each step, if the method tells them.
     """
 
@@ -219,7 +219,7 @@ class Watcher:
         self.loads.before_round()
 
     def prepare(self) -> bool:
-        """Get ready for a round; return whether the node has come back to the job, with another state."""
+        """Get ready for a round; return whether the node has rejoined the job, with another state."""
         self._check_model()
         return self._prepare_replica()
 
@@ -354,9 +354,9 @@ class Watcher:
         with self._resets.ignore_changes(), self.loads.keep_written_weights():
             self.abandon_round()
             try:
-                with self._end_on_error(ExcludedNodeError, LostMeetingError):
+                with self._end_on_error(ExcludedNodeError, LostBarrierError):
                     replica.drain()
-            except LostMeetingError as error:
+            except LostBarrierError as error:
                 log_event(logging.WARNING, "not_measured", str(error))
             self.has_just_returned = False
         replica.model.point_together_at(replica.model.held_vector)

@@ -22,7 +22,7 @@ from decentral.patches.distributed_calls import list_operations, name_running_ca
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
 from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.meeting import find_shared_port
+from decentral.runtime.launch.rendezvous.store_rendezvous import find_shared_port
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.link_errors import BrokenCollectiveError

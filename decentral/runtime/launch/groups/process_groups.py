@@ -8,7 +8,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.connect import MAIN_MEMORY, describe_memory, separate_hosts_error
+from decentral.runtime.transport.connect import CPU_MEMORY, describe_memory, separate_hosts_error
 from decentral.runtime.transport.groups.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
 from decentral.runtime.transport.groups.shared_memory_group import (
     SeparateHostsError,
@@ -83,7 +83,7 @@ class GroupBuilder:
         return group
 
     def build_host_group(self, among: tuple[int, ...]) -> WorldGroup:
-        """Build a group of some ranks for main memory, which connects when it is first used."""
+        """Build a group of some ranks for CPU memory, which connects when it is first used."""
         return self._build_host_group(self._select_store("host", among), among)
 
     def build_device_group(self, among: tuple[int, ...], device: torch.device) -> Any:
@@ -111,7 +111,7 @@ class GroupBuilder:
         if backend is None:
             return None
         memories = {store.get(str(rank)).decode() for rank in among}
-        return backend if len(memories) == len(among) and MAIN_MEMORY not in memories else None
+        return backend if len(memories) == len(among) and CPU_MEMORY not in memories else None
 
     def build_world_group(self) -> WorldGroup:
         """Build the process group of all ranks."""
@@ -120,7 +120,7 @@ class GroupBuilder:
         return self._build_host_group(PrefixStore("all", self.store), tuple(range(self.size)))
 
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
-        """Build the process group of some nodes for main memory, which is as slow as the emulated network, if any."""
+        """Build the process group of some nodes for CPU memory, which is as slow as the emulated network, if any."""
         group = self._build_unpaced_group(store, among)
         if self.pacer is None:
             return group

@@ -66,7 +66,7 @@ def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None,
         transport=transport.model_copy(update={"vacant": vacant_nodes}),
         mpi_context=None if job.mpi_context is None else MPIContext(job.rank, job.size, count),
         on_linked=job.on_linked if index == 0 else None,
-        notify=job.notify if index == 0 else lambda _: None,  # the first rank learns why any other is left out
+        notify=job.notify if index == 0 else lambda _: None,  # the first rank learns why any other is evicted
         ranks=ranks,
         node_groups=groups,
         lifeline=lifeline,

@@ -17,8 +17,8 @@ from decentral.runtime.launch.launchers.detection import SOCKET_VARIABLE, SUPERV
 from decentral.runtime.launch.rendezvous.admission import Settings, admit
 from decentral.runtime.launch.rendezvous.job_secret import has_common_secret
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
-from decentral.runtime.launch.rendezvous.meeting import Meeting, get_named_interface, meet
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
+from decentral.runtime.launch.rendezvous.store_rendezvous import Rendezvous, get_named_interface, meet
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
@@ -119,27 +119,27 @@ def arrive(
     starting_ranks = transport.list_starting_nodes(launched.size)
     if transport.survive:
         return _arrive_at_replica(launched, transport, digest, settings, supervisor)
-    meeting = _meet_at_store(launched, transport, mpi_context)
-    admit(meeting.store, launched.rank, starting_ranks, digest, settings)
+    rendezvous = _meet_at_store(launched, transport, mpi_context)
+    admit(rendezvous.store, launched.rank, starting_ranks, digest, settings)
     if supervisor is not None:
         met_at, _ = supervisor.describe_host()
-        link_address = choose_link_address(launched, transport, meeting, met_at)
-        return Arrival(meeting.store, supervisor.store, supervisor, link_address, _keep_port, meeting.keeper)
-    link_address = choose_link_address(launched, transport, meeting)
+        link_address = choose_link_address(launched, transport, rendezvous, met_at)
+        return Arrival(rendezvous.store, supervisor.store, supervisor, link_address, _keep_port, rendezvous.keeper)
+    link_address = choose_link_address(launched, transport, rendezvous)
     secret = None
     if not has_common_secret(launched.one_machine):
         from decentral.runtime.launch.rendezvous.shared_secret import share_secret
 
-        secret = share_secret(meeting.store, launched.rank, launched.size)
-    port = OwnPort(_choose_place(launched, transport, link_address), meeting.store, secret)
+        secret = share_secret(rendezvous.store, launched.rank, launched.size)
+    port = OwnPort(_choose_place(launched, transport, link_address), rendezvous.store, secret)
     return Arrival(
-        meeting.store,
-        meeting.store,
+        rendezvous.store,
+        rendezvous.store,
         port,
         link_address,
         port.close,
-        meeting.keeper,
-        follows_another=meeting.follows_another,
+        rendezvous.keeper,
+        follows_another=rendezvous.follows_another,
     )
 
 
@@ -156,7 +156,7 @@ def _arrive_at_replica(
     store: Store
     port: Port
     if supervisor is None:
-        from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
+        from decentral.runtime.launch.rendezvous.endpoint_rendezvous import meet_endpoints
 
         job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
         store = job.store
@@ -170,7 +170,7 @@ def _arrive_at_replica(
         describe_host = supervisor.describe_host
     admit(store, launched.rank, transport.list_starting_nodes(launched.size), digest, settings)
     met_at, _ = describe_host()
-    link_address = choose_link_address(launched, transport, Meeting(store, ""), met_at)
+    link_address = choose_link_address(launched, transport, Rendezvous(store, ""), met_at)
     return Arrival(store, store, port, link_address, close, returns=was_linked(store, launched.rank))
 
 
@@ -178,12 +178,12 @@ def _keep_port() -> None:
     """Do nothing, since the port belongs to the rank's supervisor."""
 
 
-def _meet_at_store(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
+def _meet_at_store(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Rendezvous:
     """Meet at torch's store on the first host. Across hosts its calls get a timeout, in case that host falls silent."""
-    meeting = meet(launched, transport, mpi_context)
+    rendezvous = meet(launched, transport, mpi_context)
     if launched.one_machine:
-        return meeting
-    return meeting._replace(store=TimedStore(lambda: meeting.store, transport.connect_timeout_s))
+        return rendezvous
+    return rendezvous._replace(store=TimedStore(lambda: rendezvous.store, transport.connect_timeout_s))
 
 
 def _choose_place(launched: LaunchedRank, transport: Transport, link_address: LinkAddress) -> Place:

@@ -12,8 +12,8 @@ from decentral.config import Transport
 from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.coordination.waits import poll
 from decentral.runtime.launch.launchers.detection import LaunchedRank
-from decentral.runtime.launch.rendezvous.meeting import Meeting, describe_interfaces, get_named_interface
 from decentral.runtime.launch.rendezvous.relay import ANSWER_S
+from decentral.runtime.launch.rendezvous.store_rendezvous import Rendezvous, describe_interfaces, get_named_interface
 from decentral.runtime.transport.media.gloo import loopback_interface
 from decentral.runtime.transport.media.interfaces import (
     Route,
@@ -39,7 +39,7 @@ class LinkAddress(NamedTuple):
 
 
 def choose_link_address(
-    launched: LaunchedRank, transport: Transport, meeting: Meeting, met_at: str | None = None
+    launched: LaunchedRank, transport: Transport, rendezvous: Rendezvous, met_at: str | None = None
 ) -> LinkAddress:
     """Return the interface and address at which the other ranks reach this rank. All ranks call this together.
 
@@ -58,12 +58,12 @@ def choose_link_address(
     named_interface = get_named_interface(transport)
     if launched.one_machine and not named_interface:
         return LinkAddress(None, "")
-    store = PrefixStore("interfaces", meeting.store)
+    store = PrefixStore("interfaces", rendezvous.store)
     rank_count = launched.size - len(transport.vacant)
     try:
         if met_at is None:
-            route = _find_route_to_store(meeting.host, launched.port)
-            met_at = _find_meeting_address(launched, store, route, rank_count)
+            route = _find_route_to_store(rendezvous.host, launched.port)
+            met_at = _find_rendezvous_address(launched, store, route, rank_count)
         interface = named_interface or _choose_interface(launched.rank, met_at or _ONE_HOST)
         addresses = list_interface_addresses(interface)
         first_address = next(iter(addresses), "")
@@ -85,7 +85,7 @@ def _find_route_to_store(host: str, port: int | None) -> Route | None:
     return find_route(find_reachable(resolve_host(host) or [host], port, ANSWER_S))
 
 
-def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, rank_count: int) -> str:
+def _find_rendezvous_address(launched: LaunchedRank, store: Store, route: Route | None, rank_count: int) -> str:
     """Return the address over which this host has met the others, or `_ONE_HOST`.
 
     Ranks on the store's own host cannot see it themselves, so a rank of another host tells them the address at which it

@@ -21,8 +21,8 @@ from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.media.tcp import TcpLink
 from decentral.runtime.transport.probes import list_partners, measure_link, select_pairs
+from decentral.runtime.transport.tcp.encrypted_stream import StreamEnd
 from decentral.runtime.transport.tcp.pairing import Pairing
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 from decentral.topology.auto.planner import Links
 
 DIALING_S = 6.0

@@ -350,20 +350,20 @@ class Supervisor:
         return len(failed) > sum(not self._liveness.has_ended(rank) for rank in first_ranks)
 
     def _end_stalled_ranks(self) -> None:
-        """Kill the ranks that are left out and have stood still for `timeout_s`, if they can be started again."""
+        """Kill the ranks that are evicted and have stood still for `timeout_s`, if they can be started again."""
         timeout_s = self._ending.read_rules().timeout_s or inf
         for rank, context in self._running.items():
-            is_left_out = self._liveness.is_dead(rank) and not self._is_arriving(rank)
-            if is_left_out and self._restarts[rank] and self._stalls.measure_s(rank) >= timeout_s:
+            is_evicted = self._liveness.is_dead(rank) and not self._is_arriving(rank)
+            if is_evicted and self._restarts[rank] and self._stalls.measure_s(rank) >= timeout_s:
                 self._ending.report_exit(rank, Fate.FAILED, f"has made no progress for {timeout_s:g} s")
                 signal_rank(context, signal.SIGKILL)
 
     def _end_late_ranks(self) -> None:
-        """End the ranks that have not come back before all others finished."""
+        """End the ranks that have not rejoined before all others finished."""
         is_dead = self._liveness.is_dead
         if all(map(is_dead, self._running)) and all(map(is_dead, self._claims.list_held(self._size))):
             self._over_at = min(self._over_at, monotonic())
-            is_overdue = monotonic() > self._over_at + END_S  # a rank left out at the end may be saving its model
+            is_overdue = monotonic() > self._over_at + END_S  # a rank evicted at the end may be saving its model
             late = [rank for rank in self._running if is_overdue or self._is_arriving(rank)]
             self._give_up(late, "did not rejoin in time")
 
@@ -503,8 +503,8 @@ class Supervisor:
         if code < 0 or code == DivergedError.exit_code or self._is_arriving(rank):
             return True
         failure = self._ending.find_failure()  # a rank that ends the job is declared dead too, when its links close
-        is_left_out = self._liveness.is_dead(rank) and (failure is None or failure.exit_code != code)
-        return code in (LostNeighborError.exit_code, ENDED_WITH_NODE) and is_left_out
+        is_evicted = self._liveness.is_dead(rank) and (failure is None or failure.exit_code != code)
+        return code in (LostNeighborError.exit_code, ENDED_WITH_NODE) and is_evicted
 
     def _name(self, rank: int) -> str:
         return name_rank(rank, read_ranks_per_node(self._store))

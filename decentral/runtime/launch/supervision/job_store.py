@@ -19,8 +19,8 @@ from secrets import token_hex
 from typing import Any
 
 from decentral.errors import ConfigError
+from decentral.runtime.coordination.barrier import Place as BarrierPlace
 from decentral.runtime.coordination.ending import Ending
-from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.reporter import REPORT_EVERY_S
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
 from decentral.runtime.health.announcements import Announcements
@@ -173,7 +173,7 @@ class JobStore:
         Raises:
             LostNeighborError: a supervisor did not come in time.
         """
-        place = MeetingPlace(name, "its start", self.timeout_s)
+        place = BarrierPlace(name, "its start", self.timeout_s)
         return meet_outside_run(
             open_outside_run(self.store, rank, starting, place, value), Announcements(self.store, None)
         )

@@ -20,7 +20,7 @@ from decentral.runtime.launch.launchers.rank_count import check_one_job
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.process_settings import bind_to_parent
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface
+from decentral.runtime.launch.rendezvous.store_rendezvous import get_named_interface
 from decentral.runtime.launch.supervision.independent_ranks import Notify, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.newcomers import find_job

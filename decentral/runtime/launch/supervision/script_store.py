@@ -1,8 +1,8 @@
 """Offers torch's own store to a supervised script, where `init_process_group` looks: at MASTER_ADDR and MASTER_PORT.
 
 That store runs on the first host's loopback, behind its gate. The other supervisors listen on their own loopback, and
-forward the connections of their own user to the first host, over a sealed stream. Nothing connects unless the script
-uses that store, or runs without `survive`.
+forward the connections of their own user to the first host, over an encrypted stream. Nothing connects unless the
+script uses that store, or runs without `survive`.
 """
 
 import socket
@@ -17,7 +17,7 @@ from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream, StreamEnd
 
 _CONTACT_KEY = "script store"
 _CHUNK_BYTES = 1 << 16
@@ -76,9 +76,9 @@ class ScriptStore:
 
 
 def _forward(connection: socket.socket, end: StreamEnd) -> None:
-    """Copy bytes between a socket and a sealed stream in both directions, until one of the two closes."""
+    """Copy bytes between a socket and an encrypted stream in both directions, until one of the two closes."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    stream = SealedStream(end)
+    stream = EncryptedStream(end)
 
     def forward_to_socket() -> None:
         with suppress(BrokenLinkError, OSError):

@@ -16,8 +16,8 @@ from decentral.runtime.launch.launchers.detection import BY_HAND, TORCHRUN, Laun
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit
 from decentral.runtime.launch.rendezvous.admission import Settings, admit, publish_experiment
-from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface
+from decentral.runtime.launch.rendezvous.endpoint_rendezvous import meet_endpoints
+from decentral.runtime.launch.rendezvous.store_rendezvous import get_named_interface
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.independent_ranks import Disturb, Notify, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore

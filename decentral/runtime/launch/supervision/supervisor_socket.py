@@ -23,7 +23,7 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.replica import Merge
 from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedStore
 from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd, fill_buffer
+from decentral.runtime.transport.tcp.encrypted_stream import StreamEnd, fill_buffer
 from decentral.runtime.vital_threads import make_vital
 
 _SIZE = Struct("<I")  # the length of the JSON that follows it in a message

@@ -128,7 +128,7 @@ class Activity:
         """
         if self._transport.late == "wait" or not self._is_stepping or not NO_EXCHANGE < self.begun < awaited:
             return False
-        # A neighbor that has just come back waits for a later round, and so also during this node's earlier steps.
+        # A neighbor that has just rejoined waits for a later round, and so also during this node's earlier steps.
         waited_s = min(waited_s, self.read_clock() - self._begun_s)
         own_delay_s = waited_s - self._waited_s  # the time that this node had to wait itself is another node's fault
         return min(2 * self.busy_s, own_delay_s) >= self._transport.patience_s

@@ -18,7 +18,7 @@ class Edge(ABC):
         is_open: whether this end has not been closed.
         heard_s: the time of the neighbor's last notice; infinite once its notices have ended.
         heartbeat: the neighbor's last heartbeat.
-        departure: the neighbor's notice that it is left out, if it has sent one.
+        departure: the neighbor's notice that it is evicted, if it has sent one.
         has_failed: whether the neighbor has announced an error that ends the run.
     """
 
@@ -61,8 +61,8 @@ class LinkRecord(NamedTuple):
 class Listener:
     """Is told what a membership has decided. No method may wait for anything. This base class ignores all calls."""
 
-    def on_left_out(self, node: int, incarnation: int, event: NodeEvent) -> None:
-        """Called when a neighbor or the node itself is left out; `event` tells the user why."""
+    def on_evicted(self, node: int, incarnation: int, event: NodeEvent) -> None:
+        """Called when a neighbor or the node itself is evicted; `event` tells the user why."""
 
     def on_rumor(self, rumor: Rumor) -> None:
         """Called with each new rumor that a node has gone or is back, which may be about this node."""

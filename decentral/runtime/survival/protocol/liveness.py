@@ -53,7 +53,7 @@ class Liveness:
         self._store = store
 
     def read_version(self, rank: int) -> int:
-        """Return the version of the latest `Rumor` about a rank: how often it has gone or come back."""
+        """Return the version of the latest `Rumor` about a rank: how often it has gone or rejoined."""
         return read_number(self._store, name_record(self._store, "version", rank))
 
     def record(self, rumor: Rumor, *, is_certain: bool = False) -> None:
@@ -86,7 +86,7 @@ class Liveness:
         return ended == 0 or read_number(self._store, name_record(self._store, "stepped", rank)) > ended
 
     def is_dead(self, rank: int) -> bool:
-        """Whether the others go on without a rank: it has ended or is left out, and is not back."""
+        """Whether the others go on without a rank: it has ended or is evicted, and is not back."""
         return Rumor(rank, self.read_version(rank)).is_gone
 
 
@@ -123,7 +123,7 @@ class Recorder(Listener):
         self._telling: list[Thread] = []  # threads that may still have a line to tell
         self._partition: int | None = None  # the number of the last one
 
-    def on_left_out(self, node: int, incarnation: int, event: NodeEvent) -> None:
+    def on_evicted(self, node: int, incarnation: int, event: NodeEvent) -> None:
         key = f"left out/{node}/{incarnation}"
         if node == self._node:
             self._calls.submit(lambda: self._announcements.post(key, event))
@@ -190,7 +190,7 @@ def announce_linked(store: Store, rank: int) -> None:
 
 
 def was_linked(store: Store, rank: int) -> bool:
-    """Whether an earlier process of a rank had its links, so that this one comes back to a running job."""
+    """Whether an earlier process of a rank had its links, so that this one rejoins a running job."""
     return bool(store.check([name_record(store, "linked", rank)]))
 
 

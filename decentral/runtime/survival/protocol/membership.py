@@ -1,10 +1,10 @@
 """Every decision of a node in a run that survives failures: a state machine over a clock and links, real or simulated.
 
 A node gives up a neighbor whose link breaks, whose heartbeats end, or whose message it refuses, and tells it so. That
-neighbor is then left out, and tells its other neighbors. A node that lags leaves by itself, and begins no further
+neighbor is then evicted, and tells its other neighbors. A node that lags leaves by itself, and begins no further
 exchange. So both ends of each edge skip the same exchanges, and the mean of all models stays as it is.
 
-A node that is left out comes back like a new process. It asks one neighbor for a link, and is granted a new
+A node that is evicted rejoins like a new process. It asks one neighbor for a link, and is granted a new
 incarnation and a first round. Then it asks its other neighbors. `link_policy.py` has the rules for that.
 
 An *incarnation* numbers a node's stays in the run; it rises with each return. A *notice* is a message between two
@@ -59,7 +59,7 @@ from decentral.runtime.transport.state_transfer import NEVER
 class Membership(Generic[E]):
     """Which neighbors of one node take part, and whether the node itself does.
 
-    The node counts as left out until `start` is called, or until `take_answer` accepts its return to a running job.
+    The node counts as evicted until `start` is called, or until `take_answer` accepts its return to a running job.
 
     Args:
         graph: the directed graph of all nodes.
@@ -73,8 +73,8 @@ class Membership(Generic[E]):
         quarantined: the neighbors with which the node never links again.
         round: the current round, which the caller sets; in an asynchronous run, the node's own step. This class uses it
             only in messages to the user, and begins new links by `policy.round`.
-        keeps_state: whether the node, if it is left out, comes back with its own state.
-        departure: the round in which the node was last left out, and the reason.
+        keeps_state: whether the node, if it is evicted, rejoins with its own state.
+        departure: the round in which the node was last evicted, and the reason.
         guide: the node in another part of the graph whose round this node is to take, if it has left for that.
         keeps_model: whether the node's model is to be mixed into the guide's part, and not replaced.
         tick_s: seconds between two calls of `tick`.
@@ -110,7 +110,7 @@ class Membership(Generic[E]):
         self.quarantined = self._table.quarantined
         self.incarnation = 0
         self.round = 0
-        self.is_left_out = True
+        self.is_evicted = True
         self.keeps_state = False
         self.departure = (0, "")
         self.guide: int | None = None
@@ -126,12 +126,12 @@ class Membership(Generic[E]):
         # A neighbor may still be linking with others, so its silence counts only after the time allowed for that.
         for edge in self.edges.values():
             edge.heard_s = self.activity.read_clock() + self._transport.connect_timeout_s
-        self.is_left_out = False
+        self.is_evicted = False
 
     def take_lead(self, resumed_step: int) -> None:
         """Take part without any link, with a checkpoint that is newer than the job. The other nodes then follow.
 
-        The node must be left out, and have dropped all its links.
+        The node must be evicted, and have dropped all its links.
         """
         self.incarnation += 1
         self.policy.standing = Standing(resumed_step)
@@ -139,7 +139,7 @@ class Membership(Generic[E]):
         self._take_part()
 
     def _take_part(self) -> None:
-        self.is_left_out = False
+        self.is_evicted = False
         self.keeps_state = False
         self.keeps_model = False
         self.guide = None
@@ -178,8 +178,8 @@ class Membership(Generic[E]):
         return self._census.find_cohort(self.node)
 
     def list_living(self) -> dict[int, int]:
-        """Return a number for the present stay of each node of the cohort; nothing if this node is left out."""
-        return {} if self.is_left_out else self._census.list_incarnations(self.node)
+        """Return a number for the present stay of each node of the cohort; nothing if this node is evicted."""
+        return {} if self.is_evicted else self._census.list_incarnations(self.node)
 
     def tick(self) -> None:
         """Send heartbeats, and give up the neighbors that are silent or too late. Call this every `tick_s`."""
@@ -221,8 +221,8 @@ class Membership(Generic[E]):
                 self.on_report(notice)
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
-        """Record an exchange before anything of it is sent. A node that is left out closes all its links instead."""
-        if self.is_left_out:
+        """Record an exchange before anything of it is sent. A node that is evicted closes all its links instead."""
+        if self.is_evicted:
             self.drop_all()
         else:
             self.activity.begin_exchange(exchange)
@@ -252,13 +252,13 @@ class Membership(Generic[E]):
             return
         # A departure without a reason only closes a bridge (see `admit`); its sender still takes part.
         is_needless_bridge = edge.departure is not None and not edge.departure.reason
-        if not self.is_left_out and not edge.has_failed and not is_needless_bridge:
+        if not self.is_evicted and not edge.has_failed and not is_needless_bridge:
             cause = edge.departure or Expulsion(self.round, str(reason))
             event = describe_exclusion(edge.neighbor, cause.round, cause.reason)
-            self._listener.on_left_out(edge.neighbor, edge.incarnation, event)
+            self._listener.on_evicted(edge.neighbor, edge.incarnation, event)
             if reason is not None:
                 edge.send(Expulsion(cause.round, cause.reason))
-            # If a newer link to this neighbor is pending, it has come back already, and must not be reported as gone.
+            # If a newer link to this neighbor is pending, it has rejoined already, and must not be reported as gone.
             is_back = self._table.pending.get(edge.neighbor, edge) is not edge
             if not is_back:
                 self._spread(self._census.build_rumor(edge.neighbor, is_gone=True))
@@ -289,7 +289,7 @@ class Membership(Generic[E]):
             self.leave("it rejected the messages of most neighbors")
         limit = self._transport.max_refusals
         for neighbor, fault in faults.items():
-            if not self.is_left_out:
+            if not self.is_evicted:
                 self._refusals[neighbor] += 1
             count = self._refusals[neighbor]
             if count >= limit:
@@ -302,7 +302,7 @@ class Membership(Generic[E]):
             self._table.mark_lost(neighbor)
             self.bridges.weights.pop(neighbor, None)
             edge = self.edges[neighbor]
-            keeps_state = self.keeps_state or not self.is_left_out
+            keeps_state = self.keeps_state or not self.is_evicted
             record = LinkRecord(self.node, self.incarnation, neighbor, edge.incarnation, edge.exchanges, keeps_state)
             self._listener.on_link_closed(record)
             self._table.close(edge)
@@ -316,16 +316,16 @@ class Membership(Generic[E]):
             self._table.close(edge)
 
     def leave(self, reason: str, keeps_state: bool = False) -> None:
-        """Tell the neighbors to go on without this node, unless it is left out already.
+        """Tell the neighbors to go on without this node, unless it is evicted already.
 
         The links stay open, so that exchanges that have begun can end. The next `begin_exchange` closes them.
         """
-        if not self.is_left_out:
+        if not self.is_evicted:
             self._depart(self.round, reason, keeps_state)
 
     def leave_too(self, round: int, reason: str) -> None:
-        """Leave because another rank of this node is left out; the arguments are that rank's `departure`."""
-        if not self.is_left_out:
+        """Leave because another rank of this node is evicted; the arguments are that rank's `departure`."""
+        if not self.is_evicted:
             self._depart(round, reason, keeps_state=True)  # if the other rank needs a neighbor's state, all take one
 
     def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
@@ -340,13 +340,13 @@ class Membership(Generic[E]):
         return f"it lags, and its current step has taken {self.activity.busy_s:.1f} s so far"
 
     def _depart(self, round: int, reason: str, keeps_state: bool) -> None:
-        """Mark this node as left out, and tell its neighbors. If it is left out already, only set `keeps_state`."""
+        """Mark this node as evicted, and tell its neighbors. If it is evicted already, only set `keeps_state`."""
         self.keeps_state = keeps_state
-        if not self.is_left_out:
-            self.is_left_out = True
+        if not self.is_evicted:
+            self.is_evicted = True
             self.policy.is_admitting = False
             self.departure = round, reason
-            self._listener.on_left_out(self.node, self.incarnation, describe_exclusion(self.node, round, reason))
+            self._listener.on_evicted(self.node, self.incarnation, describe_exclusion(self.node, round, reason))
             self.note(self._census.build_rumor(self.node, is_gone=True))
             for edge in self.open_edges:
                 edge.send(Departure(round, reason, self.activity.begun))
@@ -361,7 +361,7 @@ class Membership(Generic[E]):
         """Pass a new rumor on to all neighbors; deny it instead if it is about this node, which takes part."""
         if not self._census.add(rumor):
             return
-        if rumor.node == self.node and not self.is_left_out:  # the listener would take a false rumor for the node's end
+        if rumor.node == self.node and not self.is_evicted:  # the listener would take a false rumor for the node's end
             rumor = self._census.build_rumor(self.node, is_gone=False)
             self._census.add(rumor)
         self._listener.on_rumor(rumor)
@@ -371,7 +371,7 @@ class Membership(Generic[E]):
 
     def _check_connected(self) -> None:
         self._partition_check_at_s = inf
-        if not self.is_left_out and (partition := self._census.describe_partition()):
+        if not self.is_evicted and (partition := self._census.describe_partition()):
             self._listener.on_partition(partition.number, partition.event)
 
     def admit(self, round: int, rounds: float | None) -> list[E]:
@@ -384,7 +384,7 @@ class Membership(Generic[E]):
             round: the round of that step; in an asynchronous run, the number of the segment.
             rounds: the number of rounds of the run; None in an asynchronous run.
         """
-        self.policy.is_admitting = not self.is_left_out
+        self.policy.is_admitting = not self.is_evicted
         now_s = self.activity.read_clock()
         self.policy.begin_round(round, rounds, now_s)
         if now_s >= self._partition_check_at_s:
@@ -417,7 +417,7 @@ class Membership(Generic[E]):
         return self.policy.list_neighbors_to_ask()
 
     def list_ways_back(self) -> list[int]:
-        """Return the nodes that this node, while it is left out, may ask for its first link."""
+        """Return the nodes that this node, while it is evicted, may ask for its first link."""
         guides = () if self.guide is None else (self.guide,)
         return sorted({*self.neighbors, *guides, *self.policy.find_wanted_bridges()} - self.quarantined)
 
@@ -428,7 +428,7 @@ class Membership(Generic[E]):
             self._spread(self._census.build_rumor(other, is_gone=True))
 
     def request_return(self, earliest_round: int) -> LinkRequest:
-        """Return the request for this node's first link, once it is left out and has dropped all its links."""
+        """Return the request for this node's first link, once it is evicted and has dropped all its links."""
         self.incarnation += 1
         return LinkRequest(self.incarnation, earliest_round, is_return=True)
 
@@ -447,7 +447,7 @@ class Membership(Generic[E]):
         return LinkAnswer(self.incarnation, decision.first_round, decision.granted_incarnation, resumed_step)
 
     def _follow(self, guide: int, standing: Standing, rounds: int) -> None:
-        """Leave, to come back through a node of another part that is so many rounds ahead."""
+        """Leave, to rejoin through a node of another part that is so many rounds ahead."""
         self.guide = guide
         self.keeps_model = standing.resumed_step == self.policy.standing.resumed_step
         unit = "segments" if self.policy.is_asynchronous else "rounds"
@@ -463,7 +463,7 @@ class Membership(Generic[E]):
         self.policy.note_answer(edge.neighbor)
         if answer is not None and answer.first_round == NEVER:
             self.quarantined.add(edge.neighbor)
-        is_outdated = self.is_left_out != request.is_return  # the node has left or come back since it asked
+        is_outdated = self.is_evicted != request.is_return  # the node has left or rejoined since it asked
         if answer is None or answer.first_round < 0 or is_outdated:
             return False
         if request.is_return:

@@ -23,17 +23,17 @@ class Heartbeat(NamedTuple):
 
 
 class Expulsion(NamedTuple):
-    """The sender goes on without the receiver, which is thereby left out."""
+    """The sender goes on without the receiver, which is thereby evicted."""
 
     round: int
     reason: str
 
 
 class Departure(NamedTuple):
-    """The sender is left out, and begins no further exchange."""
+    """The sender is evicted, and begins no further exchange."""
 
     round: int
-    reason: str  # empty if the sender is not left out, and only closes a bridge
+    reason: str  # empty if the sender is not evicted, and only closes a bridge
     begun: ExchangeId  # the last exchange that the sender has begun
 
 
@@ -99,7 +99,7 @@ class LinkRequest(NamedTuple):
 
     incarnation: int  # of the sender
     earliest_round: int  # in which the sender can use the link
-    is_return: bool  # whether the sender is left out, and begins a new incarnation with this link
+    is_return: bool  # whether the sender is evicted, and begins a new incarnation with this link
     resumed_step: int = 0
     is_job: bool = True
 
@@ -119,7 +119,7 @@ class LinkAnswer(NamedTuple):
 
 
 def describe_exclusion(node: int, round: int, reason: str) -> NodeEvent:
-    """Return the event of a node that is left out."""
+    """Return the event of a node that is evicted."""
     return NodeEvent(
         f"node {node} was evicted in round {round}: {reason}", "node_left_out", {"node": node, "round": round}
     )

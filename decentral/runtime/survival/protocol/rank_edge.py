@@ -18,7 +18,7 @@ class RankEdge(Edge):
     """The three links of a real rank to one neighbor: for the method, for notices, and for collectives.
 
     Collectives have a link of their own, so that no heartbeat waits behind a model. The link for notices outlasts
-    `close` until the neighbor has read them all, so that a frozen neighbor learns later that it is left out.
+    `close` until the neighbor has read them all, so that a frozen neighbor learns later that it is evicted.
 
     Attributes:
         has_ended: set once the neighbor's notices have ended, and all of them are handled.

@@ -1,6 +1,6 @@
-"""The protocol by which a rank gets new links when it comes back or has lost a neighbor. Its `Membership` decides.
+"""The protocol by which a rank gets new links when it rejoins or has lost a neighbor. Its `Membership` decides.
 
-A node that comes back does so in the thread that steps (`come_back`). Unless it keeps its state, it first fetches that
+A node that rejoins does so in the thread that steps (`rejoin`). Unless it keeps its state, it first fetches that
 of its neighbors (`state_transfer.py`). The ranks of a node make each attempt together, through the same neighbor and
 for the same round. Threads named `readmission` answer calls, and call lost neighbors while the node trains.
 """
@@ -42,10 +42,10 @@ from decentral.runtime.transport.state_transfer import (
 )
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import resolve_future
-from decentral.runtime.transport.tcp.sealed_stream import RECORD_BYTES, SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import RECORD_BYTES, EncryptedStream
 
 NOTICE_S = 60.0
-"""Seconds of failed attempts to come back after which the user is told; the job may have ended meanwhile."""
+"""Seconds of failed attempts to rejoin after which the user is told; the job may have ended meanwhile."""
 _REQUEST = Struct("<qq?q?")  # a LinkRequest
 _ANSWER = Struct("<qqqq")  # a LinkAnswer
 _RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
@@ -89,7 +89,7 @@ class Readmission:
         self._notify = notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
         self._copy_requests: list[tuple[Copy[Any], Future[Any]]] = []  # that wait for the end of a step
-        self._serving: set[SealedStream] = set()  # streams over which neighbors fetch this node's state
+        self._serving: set[EncryptedStream] = set()  # streams over which neighbors fetch this node's state
         self._edges: list[RankEdge] = []  # whose threads may run
         self._threads: list[Thread] = []
         self._repairing: dict[int, Thread] = {}  # one for each neighbor, since calling a silent one takes long
@@ -166,7 +166,7 @@ class Readmission:
                     outcome.set_exception(TurnedAwayError(refusal))
             return outcome
 
-        with closing(SealedStream(caller.ends[0], self.run.allowed_s(RECORD_BYTES))) as stream:
+        with closing(EncryptedStream(caller.ends[0], self.run.allowed_s(RECORD_BYTES))) as stream:
             self._serving.add(stream)
             try:
                 serve_state(stream, request_copy)
@@ -190,7 +190,7 @@ class Readmission:
             else:
                 edge.abort()
 
-    def come_back(self, present_state: Handover) -> Return:
+    def rejoin(self, present_state: Handover) -> Return:
         """Try the neighbors in turn until one of them links with this node, which then is a new incarnation.
 
         Args:
@@ -220,7 +220,7 @@ class Readmission:
             for neighbor in neighbors:
                 helpers = [source for source in sources if source != neighbor][:MOST_HELPERS]
                 with suppress(*FAILURES):
-                    return self._come_back_through(neighbor, fetch, helpers)
+                    return self._rejoin_through(neighbor, fetch, helpers)
             sleep(RETRY_INTERVAL_S)
 
     def _list_candidates(self) -> tuple[list[int], list[int]]:
@@ -234,7 +234,7 @@ class Readmission:
         return sorted(neighbors, key=lambda neighbor: (neighbor != membership.guide, is_dead(neighbor))), sources
 
     def _find_obstacle(self, deadline: float) -> str | None:
-        """Return why the node cannot come back any more; None if it should go on trying."""
+        """Return why the node cannot rejoin any more; None if it should go on trying."""
         if self._ending.is_training_over():
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
@@ -244,8 +244,8 @@ class Readmission:
             return "no other node is left"
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
-    def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
-        """Make one attempt to come back; raises one of `FAILURES` at all ranks of the node if it fails."""
+    def _rejoin_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
+        """Make one attempt to rejoin; raises one of `FAILURES` at all ranks of the node if it fails."""
         keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
         keeps_model = self.ranks.any(_RETURN, self.membership.keeps_model)
         earliest = self.membership.round + 1
@@ -292,7 +292,7 @@ class Readmission:
     def _repair(self, neighbor: int) -> None:
         """Try once to link with a lost neighbor or the end of a bridge, in a thread of its own."""
         with suppress(*FAILURES):
-            if not self.membership.is_left_out:
+            if not self.membership.is_evicted:
                 self._request_link(neighbor, self.membership.request_link)
 
     @contextmanager
@@ -306,7 +306,7 @@ class Readmission:
             with self.lock:
                 self.membership.note_call(neighbor, is_answered)
 
-    def _call_for_state(self, neighbor: int) -> SealedStream:
+    def _call_for_state(self, neighbor: int) -> EncryptedStream:
         with self._note_call(neighbor):
             return self._relinker.call_for_state(neighbor, self._liveness.is_dead(neighbor))
 
@@ -338,7 +338,7 @@ class Readmission:
         for edge in self._edges:
             edge.has_ended.wait(max(deadline - monotonic(), 0.0))
             edge.abort()
-        if not self.membership.is_left_out and self.membership.policy.standing.is_job:
+        if not self.membership.is_evicted and self.membership.policy.standing.is_job:
             with suppress(StoreError):  # the store may have ended already
                 self._ending.report_last_step()
         self._relinker.stop_listening()

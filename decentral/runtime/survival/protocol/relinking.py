@@ -19,7 +19,7 @@ from decentral.runtime.transport.media import shared_memory
 from decentral.runtime.transport.media.shared_memory import LocalListener, SharedFramePool, SharedLink
 from decentral.runtime.transport.media.tcp import TcpLink
 from decentral.runtime.transport.tcp.calls import NOBODY_LISTENS, Call, Contact
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream, StreamEnd
 
 _ARE_BULK = True, False, True  # whether a link carries much data: the method's, that of notices, that of collectives
 _CONTROL = 1  # the index of the link for notices
@@ -81,11 +81,11 @@ class Relinker:
             raise BrokenLinkError(NOBODY_LISTENS)
         return Contact.from_text(contact), shares_memory
 
-    def call_for_state(self, neighbor: int, seems_dead: bool) -> SealedStream:
+    def call_for_state(self, neighbor: int, seems_dead: bool) -> EncryptedStream:
         """Return a stream over which a neighbor serves its state."""
         contact, _ = self._look_up(neighbor, seems_dead)
         (end,) = self._port.call(contact, [self._node, True, ""], [True])
-        return SealedStream(end, 2 * self.timeout_s)
+        return EncryptedStream(end, 2 * self.timeout_s)
 
     def call_for_links(self, neighbor: int, seems_dead: bool) -> list[Link]:
         """Return the links of a new edge, once the neighbor's process has taken them."""

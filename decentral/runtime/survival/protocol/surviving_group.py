@@ -76,7 +76,7 @@ class SurvivingGroup(GraphGroup):
 
     def _perform(self, x: Tensor, timeout_s: float, is_broadcast: bool = False) -> Tensor:
         _, operations = self._passed
-        if operations >= _ALL_OPERATIONS and not self._membership.is_left_out:
+        if operations >= _ALL_OPERATIONS and not self._membership.is_evicted:
             raise SkippedOperationError("it has just rejoined, or has skipped a part of this measurement")
         try:
             with self._membership.activity.join_collective():
@@ -95,7 +95,7 @@ class SurvivingGroup(GraphGroup):
 
         Raises:
             BrokenLinkError: a neighbor ends the run.
-            ExcludedRankError: this node is left out.
+            ExcludedRankError: this node is evicted.
         """
         with self._lock:
             edges = [edge for edge in self._membership.open_edges if edge.first_round <= max(self.round, 0)]
@@ -105,7 +105,7 @@ class SurvivingGroup(GraphGroup):
                 self._give_up(edge, CLOSED)
         if any(edge.has_failed for edge in (*edges, *self._membership.edges.copy().values())):
             raise BrokenLinkError("another node failed")
-        if self._membership.is_left_out:
+        if self._membership.is_evicted:
             raise ExcludedRankError("the others continue without this node")
         self._edges = {edge.collective: edge for edge in edges}
         for by_link in (self.arrivals, self.summands):
@@ -116,7 +116,7 @@ class SurvivingGroup(GraphGroup):
 
     def _give_up(self, edge: RankEdge, reason: str) -> None:
         with self._lock:
-            if not self._membership.is_left_out:
+            if not self._membership.is_evicted:
                 self._membership.give_up(edge, reason)
 
     def _is_usable(self, link: ControlLink) -> bool:

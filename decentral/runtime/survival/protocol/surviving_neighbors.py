@@ -74,12 +74,12 @@ class SurvivingNeighbors(Neighbors):
         self._membership.round = round
 
     @property
-    def is_left_out(self) -> bool:
-        return self._membership.is_left_out
+    def is_evicted(self) -> bool:
+        return self._membership.is_evicted
 
     @property
     def version(self) -> int:
-        """The version of the latest rumor about this node, which rises whenever it goes or comes back."""
+        """The version of the latest rumor about this node, which rises whenever it goes or rejoins."""
         return self._membership.version
 
     def _tick(self) -> None:
@@ -126,7 +126,7 @@ class SurvivingNeighbors(Neighbors):
         """Go on without the neighbors that are gone, for a method whose messages would not tell; raises as `lose`."""
         with self._lock:
             current = {self._membership.edges[node] for node in self._membership.edges.keys() - self.lost}
-            edges = [] if self.is_left_out else [*current.union(self._membership.open_edges)]
+            edges = [] if self.is_evicted else [*current.union(self._membership.open_edges)]
         for edge in edges:
             is_stuck = gives_up_stuck and edge.heartbeat.is_stuck
             if is_stuck or not (edge.is_open and edge.is_heard) or edge.departure or edge.collective.has_ended.is_set():
@@ -173,7 +173,7 @@ class SurvivingNeighbors(Neighbors):
         """Let the others go on without this node, unless they do already.
 
         Args:
-            needs_state: whether the node must come back with a neighbor's state, even if it has already left for
+            needs_state: whether the node must rejoin with a neighbor's state, even if it has already left for
                 lagging, after which it would keep its own.
         """
         with self._lock:
@@ -182,21 +182,21 @@ class SurvivingNeighbors(Neighbors):
                 self._membership.keeps_state = False
 
     def leave_together(self) -> bool:
-        """Leave if any rank of this node is left out, and return whether one is. All ranks of the node call this."""
+        """Leave if any rank of this node is evicted, and return whether one is. All ranks of the node call this."""
         ranks = self.readmission.ranks
         membership = self._membership
         with self._lock:
-            is_left_out = membership.is_left_out
+            is_evicted = membership.is_evicted
             departure = membership.departure
             guide = membership.guide
         if ranks.size == 1:
-            return is_left_out
-        are_left_out, guides = ranks.agree("a step", is_left_out, -1 if guide is None else guide)
-        if not any(are_left_out):
+            return is_evicted
+        are_evicted, guides = ranks.agree("a step", is_evicted, -1 if guide is None else guide)
+        if not any(are_evicted):
             return False
         departures = ranks.gather_bytes("a step", json.dumps(departure).encode())
         with self._lock:
-            membership.leave_too(*json.loads(departures[are_left_out.index(True)]))
+            membership.leave_too(*json.loads(departures[are_evicted.index(True)]))
             membership.guide = None if max(guides) < 0 else int(max(guides))
         return True
 
@@ -217,7 +217,7 @@ class SurvivingNeighbors(Neighbors):
             policy.standing = policy.standing._replace(**fields)
 
     def take_lead(self, resumed_step: int) -> None:
-        """Let a node that is left out go on with a checkpoint that is newer than the job; the others then follow."""
+        """Let a node that is evicted go on with a checkpoint that is newer than the job; the others then follow."""
         self.stop_admitting()
         with self._lock:
             self._membership.drop_all()
@@ -229,7 +229,7 @@ class SurvivingNeighbors(Neighbors):
             return self._membership.pop_lost_neighbors()
 
     def admit(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> None:
-        """Help neighbors to come back, and begin to use the new links that are due. Call this between steps.
+        """Help neighbors to rejoin, and begin to use the new links that are due. Call this between steps.
 
         Args:
             round: the next round; in an asynchronous run, the number of the segment.
@@ -248,14 +248,14 @@ class SurvivingNeighbors(Neighbors):
             self.link_groups[0].links[edge.neighbor] = edge.link
 
     def rejoin(self, present_state: Handover) -> Return:
-        """Drop all links of a node that is left out, and wait until a neighbor has taken it back.
+        """Drop all links of a node that is evicted, and wait until a neighbor has taken it back.
 
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
         self.stop_admitting()
         self.drop_all()
-        return self.readmission.come_back(present_state)
+        return self.readmission.rejoin(present_state)
 
     def close(self) -> None:
         self.before_close()

@@ -8,7 +8,7 @@ view_keeper.py     runs that on a real rank
 average.py         the passes of a rank: each is finished, or undone and repeated in the next view
 lanes.py, mail.py  carry the stages of a view over the membership's links
 microbatches.py    divides the microbatches of a step among the members
-exact_return.py    gives a node that comes back the bits of the others
+exact_return.py    gives a node that rejoins the bits of the others
 journal.py         records the steps that such a node misses meanwhile, and replays them
 edits.py           finds how a script has clipped the mean, for such a node and for one without a batch
 state_stream.py    sends it the tensors that it lacks

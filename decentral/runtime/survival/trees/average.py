@@ -105,7 +105,7 @@ class SurvivingAverage:
         return self.view is None or self.view is not self._views.view
 
     def open(self) -> View | None:
-        """Wait until the node may work in a view, and return that; None if the node is left out.
+        """Wait until the node may work in a view, and return that; None if the node is evicted.
 
         Raises:
             LostNeighborError: the run has ended with another node's error.

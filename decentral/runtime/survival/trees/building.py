@@ -53,7 +53,7 @@ class _ViewRecorder(Recorder):
 class TreeSurvivalBuilder(SurvivalBuilder):
     """A `SurvivalBuilder` whose nodes agree on views."""
 
-    spare_rounds = 0  # a node that comes back links while its neighbor pauses
+    spare_rounds = 0  # a node that rejoins links while its neighbor pauses
     recorder_class = _ViewRecorder
     health_class = _ViewHealth
 

@@ -1,4 +1,4 @@
-"""Gives a node that comes back the bits of the others, who train on during most of that.
+"""Gives a node that rejoins the bits of the others, who train on during most of that.
 
     the node                               its neighbor
     calls                                  copies its state between two steps, and records each later step
@@ -30,7 +30,7 @@ from decentral.runtime.survival.trees.view_keeper import LOOK_S, ViewKeeper
 from decentral.runtime.survival.trees.views import Views
 from decentral.runtime.transport.link_errors import BrokenLinkError
 from decentral.runtime.transport.state_transfer import StateFetch
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 
 _RETURN = "its return to the job"
 _PAUSE = "a step"
@@ -41,7 +41,7 @@ _READY = "ready"
 
 
 class _Guest:
-    """A node that this one helps to come back. The thread that steps gives it its copies."""
+    """A node that this one helps to rejoin. The thread that steps gives it its copies."""
 
     def __init__(self, node: int) -> None:
         self.node = node
@@ -56,7 +56,7 @@ class _Guest:
 
 
 class ExactReadmission(Readmission):
-    """A `Readmission` whose nodes come back with the state of one step.
+    """A `Readmission` whose nodes rejoin with the state of one step.
 
     Attributes:
         journal: of this node; its reducer sets it before the first step.
@@ -70,13 +70,13 @@ class ExactReadmission(Readmission):
         super().__init__(*arguments)
 
     def serve_guests(self, round: int | None) -> None:
-        """Give the nodes that come back what they wait for. The node's ranks call this before they `admit` a round.
+        """Give the nodes that rejoin what they wait for. The node's ranks call this before they `admit` a round.
 
         Args:
             round: the next one; None after the last.
         """
         # Once the round is admitted, a new link could only begin with the next one.
-        may_serve = round is not None and self.membership.policy.round < round and not self.membership.is_left_out
+        may_serve = round is not None and self.membership.policy.round < round and not self.membership.is_evicted
         guests = {guest.node: guest for guest in self._guests.copy()}
         for guest in guests.values():
             if may_serve and guest.wish == _SNAPSHOT:
@@ -99,15 +99,15 @@ class ExactReadmission(Readmission):
 
     def _serve_state(self, caller: Caller) -> None:
         guest = _Guest(caller.node)
-        sealed = SealedStream(caller.ends[0], 2 * self._relinker.timeout_s)
-        self._serving.add(sealed)
+        encrypted = EncryptedStream(caller.ends[0], 2 * self._relinker.timeout_s)
+        self._serving.add(encrypted)
         self._guests.append(guest)
         try:
-            with closing(StateStream(sealed)) as stream:
+            with closing(StateStream(encrypted)) as stream:
                 self._serve_guest(guest, stream)
         finally:
             self._guests.remove(guest)
-            self._serving.discard(sealed)
+            self._serving.discard(encrypted)
             guest.has_gone.set()
 
     def _serve_guest(self, guest: _Guest, stream: StateStream) -> None:
@@ -132,7 +132,7 @@ class ExactReadmission(Readmission):
                     raise BrokenLinkError("turned away")
                 return copy
 
-    def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:  # noqa: ARG002
+    def _rejoin_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:  # noqa: ARG002
         with ExitStack() as opened:
             with self.ranks.fail_together(_RETURN, *FAILURES):
                 stream = opened.enter_context(closing(StateStream(self._call_for_state(neighbor))))

@@ -1,4 +1,4 @@
-"""Records a node's steps for those that come back, and replays such records.
+"""Records a node's steps for those that rejoin, and replays such records.
 
 A record is as long as one message of the trees. It has the results that came down them, from which any node decodes the
 mean gradient, and what the script has done before the optimizer's step: the factor by which it has clipped or unscaled

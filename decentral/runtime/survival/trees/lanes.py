@@ -26,7 +26,7 @@ class ViewLanes(ThreadLanes):
     Args:
         place: of this node among the members.
         links: by the place of the neighbor.
-        device: of the gradients. If it is a GPU, they are encoded there, and only messages pass through main memory.
+        device: of the gradients. If it is a GPU, they are encoded there, and only messages pass through CPU memory.
     """
 
     def __init__(

@@ -24,14 +24,14 @@ class SurvivingDDPNode(DDPNode, SurvivingNode):
     """A `DDPNode` without torch's DDP, whose group a new process could not join. Its bases document the methods.
 
     Attributes:
-        has_lost_gradient: whether the node was left out within this step, which it therefore does not take.
+        has_lost_gradient: whether the node was evicted within this step, which it therefore does not take.
     """
 
     has_lost_gradient = False
 
     @property
     def readmission(self) -> ExactReadmission:
-        """What lets this node and its neighbors come back."""
+        """What lets this node and its neighbors rejoin."""
         return cast(ExactReadmission, self._rank.membership.readmission)
 
     def prepare(self) -> bool:
@@ -45,7 +45,7 @@ class SurvivingDDPNode(DDPNode, SurvivingNode):
         return Node.begin(self)
 
     def leave_step(self, reason: str) -> None:
-        """Leave the job without taking the step under way, to come back with the others' state."""
+        """Leave the job without taking the step under way, to rejoin with the others' state."""
         self.has_lost_gradient = True
         self._rank.membership.leave(reason, needs_state=True)
 

@@ -1,4 +1,4 @@
-"""The stream between a node that comes back and its neighbor. A state travels without the tensors that are there."""
+"""The stream between a node that rejoins and its neighbor. A state travels without the tensors that are there."""
 
 import json
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.common_buffers import compute_checksum
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.link_errors import BrokenLinkError
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 
 _ALIVE_EVERY_S = 0.5
 _MOST_BYTES = 1 << 40
@@ -26,7 +26,7 @@ class StateStream:
     The methods raise BrokenLinkError if the other end has failed.
     """
 
-    def __init__(self, stream: SealedStream) -> None:
+    def __init__(self, stream: EncryptedStream) -> None:
         self._stream = stream
         self._is_closed = Event()
         Thread(target=self._show_life, name="state transfer", daemon=True).start()

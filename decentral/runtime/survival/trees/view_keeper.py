@@ -133,10 +133,10 @@ class ViewKeeper:
             raise self._failure
 
     def wait_for_view(self) -> View | None:
-        """Return the view once the node may work in it; None if the node is left out. The caller holds the lock."""
-        while not (self.views.is_settled or self._membership.is_left_out):
+        """Return the view once the node may work in it; None if the node is evicted. The caller holds the lock."""
+        while not (self.views.is_settled or self._membership.is_evicted):
             self.wait()
-        return None if self._membership.is_left_out else self.views.view
+        return None if self._membership.is_evicted else self.views.view
 
     def confirm(self) -> bool:
         """Return whether the node's last pass stands, whatever happens to the node. No other script need call this."""
@@ -144,7 +144,7 @@ class ViewKeeper:
         transport = self._world.transport
         deadline_s = monotonic() + transport.timeout_s
         with self.awaiting_others(), self.changed:
-            while not (views.is_confirmed or self._membership.is_left_out or self._is_closed or self._failure):
+            while not (views.is_confirmed or self._membership.is_evicted or self._is_closed or self._failure):
                 # An exit that would give it the quorum is in the store by then.
                 if monotonic() > min(deadline_s, self._short_since_s + compute_silence_s(transport)):
                     break
@@ -153,7 +153,7 @@ class ViewKeeper:
                     self._follow_view()
                 if not views.is_confirmed:
                     self.changed.wait_for(lambda: views.is_confirmed, LOOK_S)  # members that are behind get time
-            return views.is_confirmed and not self._membership.is_left_out
+            return views.is_confirmed and not self._membership.is_evicted
 
     def _serve(self) -> None:
         while not self._is_closed:

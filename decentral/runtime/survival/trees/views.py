@@ -7,7 +7,7 @@ A node whose links change begins a new *epoch*. Each node that hears of an epoch
 `Report` through the graph. All nodes that are connected get the same reports, and draw the same conclusion:
 
     nothing has changed for the view        they go on in it
-    some have another history               these are outdated, and leave, to come back with the job's state
+    some have another history               these are outdated, and leave, to rejoin with the job's state
     some are one pass behind                their neighbors send them its results; each then begins another epoch
     all are level, and have the quorum      they are the next view, and begin their pass anew
 
@@ -33,7 +33,7 @@ class Member(Protocol):
     """What the views need of a node's `Membership`."""
 
     node: int
-    is_left_out: bool
+    is_evicted: bool
 
     @property
     def version(self) -> int: ...
@@ -113,13 +113,13 @@ class Views:
         self.begin_epoch()
 
     def _list_edges(self) -> dict[int, Edge]:
-        edges = [] if self._member.is_left_out else self._member.open_edges
+        edges = [] if self._member.is_evicted else self._member.open_edges
         usable = [edge for edge in edges if edge.is_heard and edge.departure is None]
         return {edge.neighbor: edge for edge in sorted(usable, key=lambda edge: (edge.incarnation, edge.first_round))}
 
     def update(self) -> None:
         """Begin an epoch if the node's links have changed."""
-        if self._member.is_left_out:
+        if self._member.is_evicted:
             self.forget_state()
         if self._list_edges() != self._edges:
             self.begin_epoch()

@@ -90,7 +90,7 @@ def seed_generators(device: torch.device, seed: int) -> None:
 
 
 def allocate_frame(size: int, pinned: bool) -> Tensor:
-    """Return `(size,)` uint8 zeros in main memory; if `pinned`, a GPU copies them at the full rate of its bus."""
+    """Return `(size,)` uint8 zeros in CPU memory; if `pinned`, a GPU copies them at the full rate of its bus."""
     return torch.zeros(size, dtype=torch.uint8, pin_memory=pinned, device="cpu")
 
 

@@ -72,7 +72,7 @@ class WorldGroup(ProcessGroup):
         """Return the `(k,)` numbers of each of these ranks, in order of ranks: `(ranks, k)`.
 
         Args:
-            own: this rank's numbers, in main memory. All ranks have equally many, of the same dtype.
+            own: this rank's numbers, in CPU memory. All ranks have equally many, of the same dtype.
             out: contiguous memory for the result; allocated by default.
         """
 

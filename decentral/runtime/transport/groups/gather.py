@@ -29,7 +29,7 @@ AllGatherFrames = Callable[[Tensor, Tensor], None]
 
 
 class _UncheckedHeaders(NamedTuple):
-    """The headers of one gather on a stream, on their way to main memory."""
+    """The headers of one gather on a stream, on their way to CPU memory."""
 
     copy: Transfer
     headers: Tensor  # (nodes, HEADER_BYTES)
@@ -57,7 +57,7 @@ class Gathers:
         """Return all nodes' payloads, by node; they are valid until the next round begins.
 
         Args:
-            stream: on which `all_gather` runs; None if it needs main memory. On a stream, headers are checked later.
+            stream: on which `all_gather` runs; None if it needs CPU memory. On a stream, headers are checked later.
 
         Raises:
             LostNeighborError: a node sent another message than the expected one.

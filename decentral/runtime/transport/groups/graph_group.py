@@ -198,7 +198,7 @@ class GraphGroup(WorldGroup):
     def _check_neighbors(self, mail: _Mail, timeout_s: float) -> None:
         """Remind the neighbors that this node waits, and raise BrokenLinkError if it waits in vain."""
         if mail.skipping:
-            self._update_links(mail.done)  # such a neighbor may have been left out
+            self._update_links(mail.done)  # such a neighbor may have been evicted
         if skipping := mail.skipping & self._control_links.keys():
             raise SkippedOperationError(f"node {min(skipping)} has skipped the operation")
         now = monotonic()

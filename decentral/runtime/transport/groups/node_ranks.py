@@ -1,6 +1,6 @@
 """Collectives of the ranks of one node, which train one model together. They never wait for another node.
 
-All ranks of the node call the same methods in the same order. Small agreements go through main memory, and tensors over
+All ranks of the node call the same methods in the same order. Small agreements go through CPU memory, and tensors over
 their devices where a backend allows it. Most calls name their `place` in the program, such as "a step", so ranks that
 have gone different ways get an error, and not each other's data.
 """
@@ -29,10 +29,10 @@ class NodeGroups(Protocol):
     """Builds process groups of some ranks of a node. Each group numbers its ranks from 0."""
 
     def build_host_group(self, among: tuple[int, ...]) -> WorldGroup:
-        """Return a group for main memory."""
+        """Return a group for CPU memory."""
 
     def build_device_group(self, among: tuple[int, ...], device: torch.device) -> Any:
-        """Return a backend of torch for a device's memory; None if the numbers must go through main memory."""
+        """Return a backend of torch for a device's memory; None if the numbers must go through CPU memory."""
 
 
 class NodeRanks:
@@ -143,7 +143,7 @@ class NodeRanks:
     def fail_together(self, place: str, *kinds: type[Exception]) -> Iterator[None]:
         """Return a context that raises at all ranks if its body raises one of the classes `kinds` at any rank.
 
-        Each rank has links of its own, so one rank may be left out, or fail to reach a neighbor, while the others do
+        Each rank has links of its own, so one rank may be evicted, or fail to reach a neighbor, while the others do
         not. If ranks raise different classes, all of them raise the class that comes first in `kinds`.
         """
         if self.size == 1:
@@ -205,7 +205,7 @@ class NodeRanks:
 
     @contextmanager
     def _wait(self, place: str) -> Iterator[WorldGroup]:
-        """Yield the group for main memory, and turn its BrokenLinkError into a LostNeighborError that names `place`."""
+        """Yield the group for CPU memory, and turn its BrokenLinkError into a LostNeighborError that names `place`."""
         assert self._host_group is not None
         try:
             yield self._host_group

@@ -77,7 +77,7 @@ class SharedFramePool(FramePool):
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._lock = Lock()  # another thread sends to a neighbor that comes back
+        self._lock = Lock()  # another thread sends to a neighbor that rejoins
         self._created = 0  # slots so far, which gives the next slot's number
         self._readers: set[int] = set()  # the indices of the open links' flags
         self._slots: list[OwnSlot] = []

@@ -11,14 +11,14 @@ from torch import Tensor
 
 from decentral.runtime.transport.links import Finish, FramePool, Link, Sending, Wait
 from decentral.runtime.transport.media.transfer_queue import NO_FRAME, TransferQueue, view_bytes
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream, StreamEnd
 
 _BATCH_BYTES = 1 << 18
 _RECORD_OVERHEAD = 1.1  # an upper bound on the factor by which encryption enlarges a frame
 
 
 class TcpLink(Link):
-    """A link over a `SealedStream`, which is one or more encrypted TCP connections.
+    """A link over an `EncryptedStream`, which is one or more encrypted TCP connections.
 
     Args:
         pinned: whether the node copies received frames to a GPU.
@@ -28,7 +28,7 @@ class TcpLink(Link):
     sends_any_memory = True
 
     def __init__(self, end: StreamEnd, pinned: bool = False) -> None:
-        stream = SealedStream(end)
+        stream = EncryptedStream(end)
         self._stream = stream
         self._sends = TransferQueue("tcp writer", stream.send, _BATCH_BYTES)
         self._receives = TransferQueue("tcp reader", lambda buffer: stream.receive_into(buffer, len(buffer)))

@@ -48,7 +48,7 @@ POLL_INTERVALS_S = 1e-4, 1e-3
 
 @dataclass(slots=True, eq=False)
 class Connection:
-    """The state of one link in a channel. A neighbor that comes back gets a new connection, with new counts."""
+    """The state of one link in a channel. A neighbor that rejoins gets a new connection, with new counts."""
 
     neighbor: int
     link: Link

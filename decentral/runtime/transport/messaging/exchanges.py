@@ -4,7 +4,7 @@ In an exchange, the node sends payloads to some neighbors and receives from some
 `post` starts it on each link, and `collect` waits for it. Everything here runs in the node's own thread.
 
 A *frame* is a message's header followed by its *payload*, the bytes of its tensors. Starting an exchange on a link
-returns a *finisher*: the function that waits for that neighbor's frame.
+returns the function that waits for that neighbor's frame.
 """
 
 from collections import deque
@@ -52,20 +52,20 @@ class _Posted:
     messages: ExchangeMessages
     header: Header  # of this node's frames; those of neighbors differ only in the sender
     may_skip_copy: bool  # as in `Exchanges.post`
-    is_in_main_memory: bool
+    is_in_cpu_memory: bool
     outgoing: list[_Outgoing] = field(default_factory=list)  # one for each payload and each frame pool
     unsent: tuple[tuple[int, ...], Payload] | None = None  # without receivers: versions and copy for `check_untouched`
-    finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor; each waits for that neighbor's frame
+    frame_waits: dict[int, Finish] = field(default_factory=dict)  # by neighbor; each waits for that neighbor's frame
     links: dict[int, Link] = field(default_factory=dict)  # by neighbor; a link that is replaced since is not waited for
 
     @property
     def nbytes(self) -> int:
         """The most bytes that the exchange carries in one direction, over all its links."""
-        return self.header.frame_bytes * len(self.finishers)
+        return self.header.frame_bytes * len(self.frame_waits)
 
 
 def _find_body(payload: Payload) -> Tensor | None:
-    """Return a long payload as bytes, if it lies in main memory as it would in a frame; otherwise None."""
+    """Return a long payload as bytes, if it lies in CPU memory as it would in a frame; otherwise None."""
     first = payload[0]
     is_body = LONG_FRAME_BYTES <= first.nbytes == payload_bytes(payload) and first.is_cpu and first.is_contiguous()
     return first.detach().view(-1).view(torch.uint8) if is_body else None
@@ -158,15 +158,15 @@ class Exchanges:
         self._overlaps = overlapped
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, self._node, receiver)
-        is_in_main_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
-        posted = _Posted(messages, self._build_header(messages.like), may_skip_copy, is_in_main_memory)
+        is_in_cpu_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
+        posted = _Posted(messages, self._build_header(messages.like), may_skip_copy, is_in_cpu_memory)
         self._posted[ticket] = posted
         if not messages.to:
             posted.unsent = versions(messages.like), copy_views(messages.like)
         self._neighbors.begin_exchange((posted.header.round, posted.header.sequence))
         for link_group in self._neighbors.link_groups:
             self._begin(link_group, posted, overlapped)
-        unlinked = {*messages.to, *messages.sources} - posted.finishers.keys() - self._lost
+        unlinked = {*messages.to, *messages.sources} - posted.frame_waits.keys() - self._lost
         if unlinked:
             raise RuntimeError(
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
@@ -191,20 +191,20 @@ class Exchanges:
             began = monotonic()
             try:
                 if payload is None:  # the node only receives from this neighbor
-                    posted.finishers[neighbor] = link.start_exchange(None, incoming, overlapped)
+                    posted.frame_waits[neighbor] = link.start_exchange(None, incoming, overlapped)
                 elif link.sends_parts and not overlapped and payload and (body := _find_body(payload)) is not None:
                     # A shortcut of MPI, which sends a long payload without a frame.
-                    posted.finishers[neighbor] = link.start_exchange_of_parts(posted.header, body, incoming)
+                    posted.frame_waits[neighbor] = link.start_exchange_of_parts(posted.header, body, incoming)
                 else:  # the plain case
                     if id(payload) not in frames:
                         frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
-                    posted.finishers[neighbor] = link.start_exchange(frames[id(payload)], incoming, overlapped)
+                    posted.frame_waits[neighbor] = link.start_exchange(frames[id(payload)], incoming, overlapped)
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
 
     def _launch_nccl_group(self, ticket: Ticket, overlapped: bool, has_more: bool) -> None:
         """Start the transfers that NCCL's links have queued, unless more will follow. Other links queue none."""
-        has_transfers = bool(self._posted[ticket].finishers)
+        has_transfers = bool(self._posted[ticket].frame_waits)
         if has_more and has_transfers:
             self._launches.held.add(ticket)
         elif not has_more and (overlapped or has_transfers):  # an empty `Exchange` only stands in for others' posts
@@ -216,7 +216,7 @@ class Exchanges:
         if frame is None:
             frame = frame_pool.acquire(posted.header.frame_bytes)
         posted.outgoing.append(_Outgoing(frame_pool, frame, payload, versions(payload)))
-        if not posted.is_in_main_memory:
+        if not posted.is_in_cpu_memory:
             self._pinned_memory.pin(frame, payload)
         frame_pool.write_frame(frame, posted.header, payload)  # only the header, if the payload lies there already
         return frame
@@ -242,7 +242,7 @@ class Exchanges:
         deadline = began + self._run.allowed_s(sum(other.nbytes for other in self._posted.values()))
         received = {}
         refused = {}
-        awaited = [j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]]
+        awaited = [j for j in posted.frame_waits.keys() - self._lost if posted.links[j] is self.links[j]]
         for neighbor in sorted(awaited):
             try:
                 payload = self._wait_for_payload(neighbor, posted, (began, deadline))
@@ -373,14 +373,14 @@ class Exchanges:
         link = self.links[neighbor]
         header = posted.header
         like = posted.messages.like
-        frame = self._neighbors.wait(neighbor, posted.finishers[neighbor], (header.round, header.sequence), period)
+        frame = self._neighbors.wait(neighbor, posted.frame_waits[neighbor], (header.round, header.sequence), period)
         if frame is None:
             return None
         self._received_frames.append((link, frame))
         expected = Header(header.run, header.epoch, neighbor, *header[3:])  # faster than `_replace(sender=neighbor)`
         payload = link.read(frame, expected, like)
         self._neighbors.check_payload(payload, like)
-        if posted.is_in_main_memory and frame.is_cpu:
+        if posted.is_in_cpu_memory and frame.is_cpu:
             return payload
         self._pinned_memory.pin(frame, like)
         return self._pinned_memory.move_to_devices(payload, like)

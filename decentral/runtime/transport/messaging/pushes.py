@@ -183,7 +183,7 @@ class Pushes:
         self._inbox.discard_all()
 
     def check_neighbors(self, kind: str) -> None:
-        """Count the bytes sent, and handle the neighbors that have failed or come back.
+        """Count the bytes sent, and handle the neighbors that have failed or rejoined.
 
         Args:
             kind: name of the effect, for error messages.

@@ -158,7 +158,7 @@ class Responses:
 
     @property
     def _may_answer(self) -> bool:
-        return self._is_answering and self._error is None and not self._neighbors.is_left_out
+        return self._is_answering and self._error is None and not self._neighbors.is_evicted
 
     @property
     def _wake_s(self) -> float:

@@ -4,8 +4,8 @@ An endpoint's peers are the endpoints with which it has a session. It sends each
 except those of writers with which the peer has a session of its own. That happens in the thread of the event loop.
 
 Each endpoint also writes a card with its addresses and peers. The cards show who can be reached, as in link-state
-routing. The oldest endpoint that can be reached is the arbiter: it decides keys that are written only once. If it goes,
-the next oldest takes over. In a partition, each part has its own arbiter. A majority vote would stop a job on two hosts
+routing. The oldest endpoint that can be reached is the leader: it decides keys that are written only once. If it goes,
+the next oldest takes over. In a partition, each part has its own leader. A majority vote would stop a job on two hosts
 as soon as one of them failed.
 """
 
@@ -86,7 +86,7 @@ class Mesh:
         self.cards: dict[str, Card] = {}
         self._replica = Replica(endpoint.id)
         self._changed = Condition()  # the lock of the replica
-        self._is_arbiter = False
+        self._is_leader = False
         self._since: int | None = None  # None until this endpoint belongs to a job
         self._has_caught_up = Event()
         self._is_abandoned = False
@@ -154,7 +154,7 @@ class Mesh:
             return [*map(self._replica.read, keys)]
 
     def write(self, key: str, merge: Merge, value: str) -> str:
-        """Write a key, and return its value afterwards. Only a proposal waits, for the arbiter's decision."""
+        """Write a key, and return its value afterwards. Only a proposal waits, for the leader's decision."""
         with self._changed:
             is_urgent = self._replica.write(key, merge, value)
             self._announce(is_urgent)
@@ -165,8 +165,8 @@ class Mesh:
             return merged
 
     def _announce(self, is_urgent: bool) -> None:
-        """Decide proposals if this is the arbiter, and wake readers and senders. The caller holds the lock."""
-        has_decided = self._is_arbiter and self._replica.decide_all()
+        """Decide proposals if this is the leader, and wake readers and senders. The caller holds the lock."""
+        has_decided = self._is_leader and self._replica.decide_all()
         self._changed.notify_all()
         if self._peers:
             get_loop().call_soon_threadsafe(self._wake_senders, is_urgent or has_decided)
@@ -276,7 +276,7 @@ class Mesh:
         self.endpoint.known_addresses[endpoint] = self.cards[endpoint].addresses
 
     def _find_reachable(self) -> None:
-        """Find who can be reached, and whether this endpoint is their arbiter; the caller has the lock."""
+        """Find who can be reached, and whether this endpoint is their leader; the caller has the lock."""
         reached = {self.endpoint.id, *self._direct}
         unvisited = [*self._direct]
         while unvisited:
@@ -287,7 +287,7 @@ class Mesh:
         self.reachable = frozenset(reached)
         by_age = [(card.since, endpoint) for endpoint, card in self.cards.items() if endpoint in reached]
         _, oldest = min(by_age, default=(0, None))
-        self._is_arbiter = self._since is not None and oldest == self.endpoint.id
+        self._is_leader = self._since is not None and oldest == self.endpoint.id
 
     async def _redial_peers(self) -> None:
         """Dial former peers, less and less often. An endpoint without any session also dials the youngest endpoints."""

@@ -33,7 +33,7 @@ def read_values(store: Store, keys: Sequence[str]) -> list[str | None]:
 def propose(store: Store, key: str, value: str) -> str:
     """Write a key unless it has a value, and return the value that holds.
 
-    A simulated replica cannot wait for its arbiter, and returns an empty text until that has decided.
+    A simulated replica cannot wait for its leader, and returns an empty text until that has decided.
     """
     return str(store.compare_set(key, "", value).decode())
 

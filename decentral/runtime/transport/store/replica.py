@@ -20,7 +20,7 @@ class Merge(IntEnum):
     SUM = 1
     LARGEST = 2
     APPENDED = 3
-    PROPOSED = 4  # no part of the value; asks the arbiter, the endpoint that `Mesh` chooses, to decide
+    PROPOSED = 4  # no part of the value; asks the leader, the endpoint that `Mesh` chooses, to decide
     DECIDED = 5  # the earliest holds; there are several only if the job had fallen into parts
 
 

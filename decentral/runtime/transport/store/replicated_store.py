@@ -84,7 +84,7 @@ class ReplicatedStore(Store):
         self._write(key, Merge.LARGEST, str(value))
 
     def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
-        """Propose the first value of a key, and return the one that the arbiter has chosen."""
+        """Propose the first value of a key, and return the one that the leader has chosen."""
         if expected_value:
             raise NotImplementedError("under `survive`, compare_set can only write a key for the first time")
         return self._write(key, Merge.PROPOSED, desired_value)

@@ -1,4 +1,4 @@
-"""How a node calls another node through their endpoints, and gets sealed streams to it.
+"""How a node calls another node through their endpoints, and gets encrypted streams to it.
 
 One endpoint may serve several listeners, so each listens on a line, whose random name it publishes in its `Contact`. A
 call names the line, and brings a key for each direction and a ticket for each connection. The endpoint that has dialed
@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address
+from decentral.runtime.transport.tcp.encrypted_stream import KEY_BYTES, StreamEnd
 from decentral.runtime.transport.tcp.event_loop import run_in_loop
 from decentral.runtime.transport.tcp.listener import CONNECT_S, HANDSHAKE_S, TICKET_BYTES, describe_failure, dial
-from decentral.runtime.transport.tcp.sealed_stream import KEY_BYTES, StreamEnd
 
 if TYPE_CHECKING:
     from decentral.runtime.transport.tcp.endpoint import Endpoint

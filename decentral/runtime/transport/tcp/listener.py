@@ -2,7 +2,7 @@
 
 The end that dials sends a preface with a ticket, and the listener answers with a greeting. A ticket of zeros asks for a
 session, and TLS follows. Any other ticket must be expected by the listener: it is random, has travelled over a session,
-and is valid for one connection. Such connections carry the sealed streams between two nodes.
+and is valid for one connection. Such connections carry the encrypted streams between two nodes.
 
 An endpoint is the port with which a process takes part in a job. `endpoint.py` owns the `Listener` and dials sessions;
 `calls.py` expects and dials tickets. A stranger is whoever has neither shown such a ticket nor proved the job's secret.

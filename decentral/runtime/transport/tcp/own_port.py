@@ -13,7 +13,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.tcp.addresses import Place
 from decentral.runtime.transport.tcp.calls import Call, Calls, Contact, Line
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import StreamEnd
 
 if TYPE_CHECKING:
     from decentral.runtime.transport.tcp.endpoint import Endpoint

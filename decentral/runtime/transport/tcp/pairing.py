@@ -18,7 +18,7 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import wait_for_keys
 from decentral.runtime.transport.tcp.addresses import ADDRESS_VARIABLE, PORT_VARIABLE
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import StreamEnd
 
 _RETRY_S = 0.3
 

@@ -1,4 +1,4 @@
-"""The cipher of a sealed stream's records: AES-GCM, with keys that follow from each other by HKDF."""
+"""The cipher of an encrypted stream's records: AES-GCM, with keys that follow from each other by HKDF."""
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -15,13 +15,13 @@ class RecordCipher:
         self._key = key
         self._cipher = AESGCM(key)
 
-    def encrypt_into(self, nonce: bytes, plain: memoryview, sealed: memoryview) -> None:
-        self._cipher.encrypt_into(nonce, plain, None, sealed)
+    def encrypt_into(self, nonce: bytes, plain: memoryview, ciphertext: memoryview) -> None:
+        self._cipher.encrypt_into(nonce, plain, None, ciphertext)
 
-    def decrypt_into(self, nonce: bytes, sealed: memoryview, plain: memoryview) -> None:
+    def decrypt_into(self, nonce: bytes, ciphertext: memoryview, plain: memoryview) -> None:
         """Decrypt a record; raise BrokenLinkError if it is not the one that was sent with this nonce."""
         try:
-            self._cipher.decrypt_into(nonce, sealed, None, plain)
+            self._cipher.decrypt_into(nonce, ciphertext, None, plain)
         except InvalidTag:
             raise BrokenLinkError(ALTERED) from None
 

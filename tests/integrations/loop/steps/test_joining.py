@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from decentral.errors import LostNeighborError
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.session import Session
-from decentral.runtime.coordination import meeting, waits
+from decentral.runtime.coordination import barrier, waits
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.every_method import WIRE
@@ -150,7 +150,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told() -> None:
 
 def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Symptom: a search over models ran out of files, depending on when the thread had looked."""
-    monkeypatch.setattr(meeting, "LOOK_S", 0.001)
+    monkeypatch.setattr(barrier, "LOOK_S", 0.001)
 
     def loop(world: World, session: Session) -> int:
         for _ in range(6):

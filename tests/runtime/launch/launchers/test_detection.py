@@ -232,7 +232,7 @@ def test_tasks_of_a_step_agree_on_a_port_and_other_steps_and_jobs_have_others() 
     assert all(20_000 <= port < 30_000 for port in ports)
 
 
-def test_a_meeting_point_as_torch_takes_it() -> None:
+def test_a_rendezvous_as_torch_takes_it() -> None:
     assert SET_BY_HAND.rendezvous_url == "tcp://node-a:29500"
     assert replace(SET_BY_HAND, master="::1").rendezvous_url == "tcp://[::1]:29500"
     assert BY_SRUN.rendezvous_url == f"tcp://gpu01:{PORT}"

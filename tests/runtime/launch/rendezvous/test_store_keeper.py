@@ -16,9 +16,9 @@ from tests.support.ports import find_port
 
 SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist, decentral
-from decentral.runtime.launch.rendezvous import meeting
+from decentral.runtime.launch.rendezvous import store_rendezvous
 
-meeting.MAX_RANKS_WITHOUT_KEEPER = 1
+store_rendezvous.MAX_RANKS_WITHOUT_KEEPER = 1
 for _ in range(2):
     decentral.init()
     children = [child for task in os.listdir("/proc/self/task") for child in open(f"/proc/self/task/{task}/children")]

@@ -39,7 +39,7 @@ class Job:
     drivers: dict[int, RankDriver] = field(default_factory=dict)
     rounds: dict[int, int] = field(default_factory=dict)
     last_round: int = FOR_EVER
-    further_meetings: int = 2  # once all are back
+    further_barriers: int = 2  # once all are back
 
     def link(self, world: World) -> RankDriver:
         transport = world.transport.model_copy(update=self.settings)
@@ -58,7 +58,7 @@ class Job:
     def finish_if_whole(self, returns: int) -> None:
         is_whole = not any(driver.lost_neighbors[node] for node, driver in self.drivers.items())
         if self.last_round == FOR_EVER and self.count("rejoined") == returns and is_whole:
-            self.last_round = (max(self.rounds.values()) // 10 + self.further_meetings) * 10
+            self.last_round = (max(self.rounds.values()) // 10 + self.further_barriers) * 10
 
     def average(self, driver: RankDriver, returns: int, during: Callable[[int, str], None] = lambda *_: None) -> float:
         (node,), round = driver.hosted_nodes, 0
@@ -78,7 +78,7 @@ class Job:
             x.add_(0.01 * sum(payload[0] - x for payload in received.values()))
             driver.end_round()
             round += 1
-            if round % 10 == 0 and not driver.is_left_out:
+            if round % 10 == 0 and not driver.is_evicted:
                 driver.gather({node: [0.0]})
             if node == 0:
                 self.finish_if_whole(returns)
@@ -98,7 +98,7 @@ class KilledError(Exception):
 def fall_silent(driver: RankDriver) -> None:
     """End as a killed process does: the kernel closes its connections."""
     assert driver.membership is not None
-    driver.membership._membership.is_left_out = True  # so that it reports nothing
+    driver.membership._membership.is_evicted = True  # so that it reports nothing
     driver.membership.close()
 
 

@@ -116,7 +116,7 @@ def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: st
 @pytest.mark.long
 def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str) -> None:
     """Node 2 lags with fragments in flight, and has missed means when it comes back over new links."""
-    job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}, further_meetings=3), named("complete", 4)
+    job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}, further_barriers=3), named("complete", 4)
     algorithm = build_method(topology, bits=4, fragments_per_step=3, delay=3)
     in_lockstep(algorithm, topology)  # so that no rank lags while it loads compiled code
 
@@ -172,7 +172,7 @@ def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch:
             with freeze(driver):
                 is_frozen.set()
                 together.wait(PATIENCE_S)
-            wait_until(lambda: driver.is_left_out)
+            wait_until(lambda: driver.is_evicted)
         elif waits_in == "an exchange":
             assert exchange(driver, 0, x) == set()
         elif waits_in == "an evaluation":
@@ -182,7 +182,7 @@ def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch:
         if not world.rank:
             wait_until(lambda: driver.membership and not driver.membership._membership.open_edges)
             together.wait(PATIENCE_S)
-        assert driver.is_left_out == (world.rank == 1)
+        assert driver.is_evicted == (world.rank == 1)
         end(driver, together)
 
     job.run(live)

@@ -57,7 +57,7 @@ def test_a_frozen_node_is_given_up_after_the_patience_and_blames_nobody() -> Non
     nodes.all[2].tick()
     assert not any(isinstance(notice, Expulsion) for edge in nodes.all[2].edges.values() for notice in edge.sent)
     nodes.run(0.5)
-    assert [node.is_left_out for node in nodes.all] == [False, False, True]
+    assert [node.is_evicted for node in nodes.all] == [False, False, True]
 
 
 def test_a_partition_by_two_distant_nodes_becomes_known_to_all() -> None:
@@ -100,7 +100,7 @@ def test_a_new_process_gets_a_higher_incarnation_than_its_neighbor_has_known() -
         new = Membership[Wire](1, nx.path_graph(2).to_directed(), Transport(), float, Listener())
         request = new.request_return(0)
         assert new.take_answer(Wire(0), request, neighbor.answer_request(Wire(1), request))
-        assert (new.incarnation, new.is_left_out) == (incarnation, False)
+        assert (new.incarnation, new.is_evicted) == (incarnation, False)
 
 
 def test_calls_of_a_silent_store_fail_until_it_answers_again() -> None:
@@ -131,5 +131,5 @@ def test_of_two_parts_that_meet_the_one_far_behind_skips_rounds(rounds: int | No
     request = caller.request_link(0)
     assert request is not None
     assert caller.take_answer(Wire(0), request, called.answer_request(Wire(1), request)) == is_linked
-    assert called.is_left_out == (called.guide == 1) == (lead > 0 and not is_linked)
-    assert not caller.is_left_out
+    assert called.is_evicted == (called.guide == 1) == (lead > 0 and not is_linked)
+    assert not caller.is_evicted

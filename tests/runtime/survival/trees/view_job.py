@@ -65,7 +65,7 @@ class Node:
         self.job = job
         self.node = node
         self.version = 0
-        self.is_left_out = self.is_frozen = False
+        self.is_evicted = self.is_frozen = False
         self.ends: dict[int, End] = {}
         self.history: list[tuple[Terms, int]] = []
         self.mail: dict[tuple[int, Any], deque[Any]] = {}
@@ -81,7 +81,7 @@ class Node:
 
     def leave(self) -> None:
         """Die or be left out; either way the state is lost."""
-        self.is_left_out = True
+        self.is_evicted = True
         self.is_frozen = False
         self.version += 1
         self.job.ends[self.node] = self.version
@@ -204,7 +204,7 @@ class Job:
 
     @property
     def living(self) -> list[Node]:
-        return [node for node in self.nodes if not node.is_left_out]
+        return [node for node in self.nodes if not node.is_evicted]
 
     def check(self, node: Node) -> None:
         assert node.last_results == [tuple(range(MICROBATCHES))] * BYTES, "a pass has not each microbatch once"
@@ -228,9 +228,9 @@ class Job:
     def bring_back(self, guest: Node, host: Node) -> None:
         views = host.views
         is_member = any(guest.node in members for _, members, _ in views.electorates)
-        if not guest.is_left_out or is_member or (guest.node in host.ends and host.ends[guest.node].is_open):
+        if not guest.is_evicted or is_member or (guest.node in host.ends and host.ends[guest.node].is_open):
             return
-        guest.is_left_out = False
+        guest.is_evicted = False
         guest.version += 1
         guest.history = host.history.copy()
         guest.views = Views(guest, {})
@@ -277,8 +277,8 @@ class Job:
     def _help(self, *, links_any: bool) -> None:
         first, second = self.random.sample(self.nodes, 2)
         first.is_frozen = False
-        if not second.is_left_out and (links_any or self.graph.has_edge(first.node, second.node)):
-            if not first.is_left_out:
+        if not second.is_evicted and (links_any or self.graph.has_edge(first.node, second.node)):
+            if not first.is_evicted:
                 self._mend(first, second)
             else:
                 second.guest = first

@@ -10,7 +10,7 @@ import networkx as nx
 import pytest
 import torch
 
-from decentral.errors import LostMeetingError, LostNeighborError
+from decentral.errors import LostBarrierError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.control_links import PIECE_BYTES, ControlLink
@@ -120,7 +120,7 @@ def test_a_measurement_that_a_node_has_passed_is_skipped_and_expels_nobody() -> 
     def work(world: World) -> Any:
         driver = link(world, nx.path_graph(3))
         for _ in range(2 * (world.rank < 2)):
-            with pytest.raises(LostMeetingError, match="skips a measurement"):
+            with pytest.raises(LostBarrierError, match="skips a measurement"):
                 add_up(driver)
         driver.begin_round(0)
         driver.end_round()

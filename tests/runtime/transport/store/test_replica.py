@@ -28,7 +28,7 @@ def test_all_end_with_the_sum_the_largest_number_every_text_and_one_decision(see
         replica.write("latest", Merge.LATEST, str(step))
         replica.write(f"once/{step // 10}", Merge.PROPOSED, str(step))
         pass_on(replica, other, random)
-        if random.random() < 0.2:  # any may take itself for the arbiter, as in a partition
+        if random.random() < 0.2:  # any may take itself for the leader, as in a partition
             other.decide_all()
     for _ in range(2):
         for replica in replicas[1:]:

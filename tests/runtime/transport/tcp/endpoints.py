@@ -8,7 +8,7 @@ from time import monotonic, sleep
 
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
-from decentral.runtime.transport.tcp.sealed_stream import KEY_BYTES, StreamEnd
+from decentral.runtime.transport.tcp.encrypted_stream import KEY_BYTES, StreamEnd
 
 PATIENCE_S = 30.0
 

@@ -17,8 +17,8 @@ from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.tcp import calls, listener
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place
 from decentral.runtime.transport.tcp.calls import Call, Contact
+from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream
 from decentral.runtime.transport.tcp.event_loop import run_in_loop
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 from tests.runtime.transport.tcp.endpoints import PATIENCE_S, open_job, wait_until
 from tests.runtime.transport.tcp.stranger import FOR_SESSION, pester
 from tests.support.job_secrets import OTHER_SECRET, SECRET
@@ -32,18 +32,20 @@ def secret(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def call(caller: JobStore, callee: JobStore, is_bulk: bool = False) -> Iterator[tuple[SealedStream, SealedStream]]:
+def call(
+    caller: JobStore, callee: JobStore, is_bulk: bool = False
+) -> Iterator[tuple[EncryptedStream, EncryptedStream]]:
     """Provide both ends of a new stream."""
     arrived: SimpleQueue[Call] = SimpleQueue()
     line = callee.calls.listen(arrived.put)
     (own,) = caller.calls.call(line.contact, ["words", 1], [is_bulk])
     words, (other,) = arrived.get(timeout=PATIENCE_S)
     assert words == ["words", 1]
-    with closing(SealedStream(own, PATIENCE_S)) as one, closing(SealedStream(other, PATIENCE_S)) as another:
+    with closing(EncryptedStream(own, PATIENCE_S)) as one, closing(EncryptedStream(other, PATIENCE_S)) as another:
         yield one, another
 
 
-def assert_carries(one: SealedStream, other: SealedStream) -> None:
+def assert_carries(one: EncryptedStream, other: EncryptedStream) -> None:
     for sender, receiver in ((one, other), (other, one)):
         sender.send(message := os.urandom(100))
         assert receiver.receive(100) == message

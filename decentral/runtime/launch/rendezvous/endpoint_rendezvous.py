@@ -19,7 +19,11 @@ from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.groups.transport_choice import init_mpi
 from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank
 from decentral.runtime.launch.rendezvous.job_secret import require_secret
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface, open_meeting, uses_launcher_store
+from decentral.runtime.launch.rendezvous.store_rendezvous import (
+    get_named_interface,
+    open_rendezvous,
+    uses_launcher_store,
+)
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.media.interfaces import find_route
@@ -28,7 +32,7 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK, PORT_VARIABLE, A
 from decentral.runtime.transport.tcp.calls import Contact
 
 _RETRY_S = 0.2
-_MEETING_NUMBERS = count()  # gives each meeting of this process its own key in the store
+_RENDEZVOUS_NUMBERS = count()  # gives each rendezvous of this process its own key in the store
 
 
 def meet_endpoints(
@@ -78,7 +82,7 @@ def _choose_place(launched: LaunchedRank, transport: Transport, is_direct: bool)
     if is_loopback(master):
         loopback = LOOPBACK if master == "localhost" else master
     is_master_host = _is_this_host(master)
-    # Each host answers at MASTER_PORT if it can, so that a rank that comes back can name any host as MASTER_ADDR.
+    # Each host answers at MASTER_PORT if it can, so that a rank that rejoins can name any host as MASTER_ADDR.
     is_first_on_other_host = not is_master_host and not launched.local_rank
     port = 0
     if launched.rank == 0 or is_first_on_other_host:
@@ -106,7 +110,7 @@ def _meet_at_master(job: JobStore, launched: LaunchedRank, transport: Transport)
         _join(job, launched, transport, lambda: first)
         return
     if launched.launcher == BY_HAND.launcher and not _is_this_host(first.addresses[0].host):
-        # Either node 0 comes back to a running job through another host, or a router forwards that address to this
+        # Either node 0 rejoins a running job through another host, or a router forwards that address to this
         # host. In the second case nobody answers, and the job begins here.
         try:
             job.join(first.addresses, "node 0")
@@ -133,13 +137,13 @@ def _meet_by_store(job: JobStore, launched: LaunchedRank, transport: Transport) 
     torchrun keeps its store when it restarts all ranks. The address in the store may thus be that of the previous
     attempt, so it is read again for each try.
     """
-    meeting = open_meeting(launched, transport, None)
-    key = f"decentral/first endpoint/{next(_MEETING_NUMBERS)}"
+    rendezvous = open_rendezvous(launched, transport, None)
+    key = f"decentral/first endpoint/{next(_RENDEZVOUS_NUMBERS)}"
     if launched.rank == 0:
-        job.follows_another = meeting.store.check([key])
-        meeting.store.set(key, _begin(job))
+        job.follows_another = rendezvous.store.check([key])
+        rendezvous.store.set(key, _begin(job))
         return
-    store = TimedStore(lambda: meeting.store, transport.connect_timeout_s)
+    store = TimedStore(lambda: rendezvous.store, transport.connect_timeout_s)
     try:
         _join(job, launched, transport, lambda: Contact.from_text(store.get(key)))
     except RuntimeError as error:

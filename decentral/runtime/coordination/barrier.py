@@ -1,13 +1,13 @@
-"""A meeting: ranks come to the same call, each with a value, and all learn the same outcome.
+"""A barrier: ranks come to the same call, each with a value, and all learn the same outcome.
 
 There is one rule for waiting. The others wait for a rank as long as it may still come, which it does not if it
 
-    is lost      the job goes on without it, and so does the meeting
+    is lost      the job goes on without it, and so does the barrier
     has ended    its report says so
     is past      its report shows it beyond the call
     is silent    its report has shown no progress for the patience of the place
 
-The last three end the meeting as incomplete. The first rank that knows the outcome proposes it, and the store decides.
+The last three end the barrier as incomplete. The first rank that knows the outcome proposes it, and the store decides.
 Ranks that come within `LOOK_S` of each other read no report at all.
 """
 
@@ -33,7 +33,7 @@ _LONGEST_GAP_S = 1.0  # a longer time between two calls of `advance` means that 
 
 
 class Absence(StrEnum):
-    """Why a rank does not come to a meeting."""
+    """Why a rank does not come to a barrier."""
 
     LOST = "lost"
     ENDED = "ended"
@@ -52,9 +52,9 @@ class Place:
         position: a rank at a later position is past this place; None if positions do not tell.
         steps: a rank that has begun more steps is past this place; None if steps do not tell.
         may_step_on: whether a rank at a later position may yet come, as long as no other rank holds it up.
-        spare_steps: steps that a rank may take during the meeting before it counts as past by `steps`.
-        is_repeated: whether ranks meet here any number of times. A rank then joins the first meeting that is open.
-        needs_all: whether a lost rank makes the meeting incomplete.
+        spare_steps: steps that a rank may take during the barrier before it counts as past by `steps`.
+        is_repeated: whether ranks meet here any number of times. A rank then joins the first barrier that is open.
+        needs_all: whether a lost rank makes the barrier incomplete.
         collectives: a rank whose script has begun more collectives is past this place.
         waiting_s: a rank that has waited elsewhere for so long is past this place.
     """
@@ -73,7 +73,7 @@ class Place:
 
 
 class Members(NamedTuple):
-    """The nodes that are expected at a meeting.
+    """The nodes that are expected at a barrier.
 
     Attributes:
         list_living: returns the incarnation of each node that takes part now.
@@ -89,7 +89,7 @@ class Members(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The values of the nodes that have come to a meeting, and the node that has made it incomplete, if any."""
+    """The values of the nodes that have come to a barrier, and the node that has made it incomplete, if any."""
 
     values: dict[int, Any]
     absence: Absence | None = None
@@ -103,7 +103,7 @@ class Outcome(NamedTuple):
 
 @dataclass
 class _Watch:
-    """What a rank has seen of an absent one. Times are seconds since the meeting began."""
+    """What a rank has seen of an absent one. Times are seconds since the barrier began."""
 
     report: Report | None
     first_steps: int | None
@@ -122,13 +122,13 @@ class _Watch:
         self.report = report
 
 
-class Meeting:
-    """One rank's part in a meeting. Call `advance` until it returns the outcome; it raises StoreError, and never waits.
+class Barrier:
+    """One rank's part in a barrier. Call `advance` until it returns the outcome; it raises StoreError, and never waits.
 
     Args:
-        reports: those of the ranks that meet. The meeting's keys lie beside them.
+        reports: those of the ranks that meet. The barrier's keys lie beside them.
         value: what this rank tells the others, fit for JSON.
-        number: for a repeated place, a number below which all meetings are known to be over.
+        number: for a repeated place, a number below which all barriers are known to be over.
 
     Attributes:
         values: by node, the values of those that have come so far.
@@ -159,7 +159,7 @@ class Meeting:
         self.awaited: list[int] = []
 
     def _name_key(self, name: object) -> str:
-        return self._reports.name_key(f"meetings/{self.place.name}/{self.number}/{name}")
+        return self._reports.name_key(f"barriers/{self.place.name}/{self.number}/{name}")
 
     def list_absent_reports(self) -> list[Report]:
         """Return the latest reports that this rank has read of the awaited nodes."""
@@ -195,12 +195,12 @@ class Meeting:
         return None
 
     def read_outcome(self) -> Outcome | None:
-        """Return the outcome if it is decided, without coming to the meeting."""
+        """Return the outcome if it is decided, without coming to the barrier."""
         (text,) = read_values(self._store, [self._name_key("outcome")])
         return _parse_outcome(text)
 
     def _try_to_close(self, living: Mapping[int, int], looks: bool) -> Outcome | None:
-        """Come to the meeting, and propose its outcome if that is known; return the outcome if it is decided."""
+        """Come to the barrier, and propose its outcome if that is known; return the outcome if it is decided."""
         is_new = self._incarnation != living[self.node]  # the arrival of an earlier incarnation does not count
         if is_new:
             self.arrive(living[self.node])

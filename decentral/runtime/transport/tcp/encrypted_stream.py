@@ -1,4 +1,4 @@
-"""Messages between two processes, sealed (encrypted and authenticated) by AES-GCM, over one TCP connection or several.
+"""Messages between two processes, encrypted and authenticated by AES-GCM, over one TCP connection or several.
 
 The bytes of a direction are cut into records: a length, the ciphertext and its tag. A record's nonce is its number, so
 a record that is altered, repeated, dropped or moved fails to decrypt. Each direction has a random key, which has
@@ -33,7 +33,7 @@ _TCP_INFO = Struct("=120xQ40xQQ")  # of Linux: tcpi_bytes_acked, tcpi_busy_time 
 STRIPE_BYTES = 1 << 18
 """Bytes after which the next connection has its turn."""
 REKEY_BYTES = 1 << 36
-_COPIED_BYTES = 1 << 16  # messages up to this size share records; larger ones are sealed where they lie
+_COPIED_BYTES = 1 << 16  # messages up to this size share records; larger ones are encrypted where they lie
 _TAG_BYTES = 16
 _RECORD_SIZE = Struct("<I")
 _MESSAGE_SIZE = Struct("<Q")
@@ -43,7 +43,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class StreamEnd(NamedTuple):
-    """One process's sockets and keys of a new stream, from which it builds a `SealedStream`."""
+    """One process's sockets and keys of a new stream, from which it builds an `EncryptedStream`."""
 
     connections: list[socket.socket]
     send_key: bytes
@@ -69,7 +69,7 @@ class _Direction:
         self._turns = 0
         self._bytes_in_turn = 0
         self._bytes_under_key = 0
-        self._sealed = memoryview(bytearray())
+        self._ciphertext = memoryview(bytearray())
 
     @property
     def connection(self) -> socket.socket:
@@ -93,10 +93,10 @@ class _Direction:
                 raise
 
     def get_buffer(self, size: int) -> memoryview:
-        """Return `size` bytes of the direction's one buffer for sealed records, which grows as needed."""
-        if len(self._sealed) < size:
-            self._sealed = memoryview(bytearray(size))
-        return self._sealed[:size]
+        """Return `size` bytes of the direction's one buffer for encrypted records, which grows as needed."""
+        if len(self._ciphertext) < size:
+            self._ciphertext = memoryview(bytearray(size))
+        return self._ciphertext[:size]
 
     def count_record(self, size: int) -> None:
         """Move on to the next record; change the connection and the key when their bytes are used up."""
@@ -111,7 +111,7 @@ class _Direction:
             self._bytes_under_key = 0
 
 
-class SealedStream:
+class EncryptedStream:
     """One end of a stream. One thread may send while another receives; both raise BrokenLinkError once it has ended.
 
     Args:
@@ -195,10 +195,10 @@ class SealedStream:
         (size,) = _RECORD_SIZE.unpack(prefix)
         if size > RECORD_BYTES:
             raise BrokenLinkError(ALTERED)
-        sealed = fill_buffer(direction.connection, direction.get_buffer(size + _TAG_BYTES))
+        ciphertext = fill_buffer(direction.connection, direction.get_buffer(size + _TAG_BYTES))
         fits = size <= len(target)
         plain = target[:size] if fits else memoryview(bytearray(size))
-        direction.cipher.decrypt_into(direction.nonce, sealed, plain)
+        direction.cipher.decrypt_into(direction.nonce, ciphertext, plain)
         if not fits:
             self._unread = plain
         direction.count_record(size)

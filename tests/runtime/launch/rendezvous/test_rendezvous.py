@@ -12,16 +12,16 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.launchers.detection import LaunchedRank
-from decentral.runtime.launch.rendezvous import link_address, meeting
+from decentral.runtime.launch.rendezvous import link_address, store_rendezvous
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
-from decentral.runtime.launch.rendezvous.meeting import Meeting
+from decentral.runtime.launch.rendezvous.store_rendezvous import Rendezvous
 from decentral.runtime.transport.media import interfaces
 from decentral.runtime.transport.media.gloo import loopback_interface
 from decentral.runtime.transport.media.interfaces import Route, find_route, list_addresses
 from tests.launch.conftest import netlab
 
 TORCHRUN = ("run", "--hosts", "3", "--debian", "--", "torchrun", "--nnodes", "3", "--nproc-per-node", "1")
-MEETING = ("--rdzv-backend", "c10d", "--rdzv-endpoint", "host0:29400", "-m", "decentral")
+RENDEZVOUS = ("--rdzv-backend", "c10d", "--rdzv-endpoint", "host0:29400", "-m", "decentral")
 TRAIN = ("train", "quickstart", "-s", "nodes=3", "-s", "rounds=4", "-s", "topology=ring")
 
 Addresses = list[tuple[str, str]]
@@ -39,7 +39,7 @@ def choose(monkeypatch: pytest.MonkeyPatch) -> Choose:
     this = local()  # ranks are threads
     monkeypatch.setattr(link_address, "find_route", lambda _: this.route)
     monkeypatch.setattr(interfaces, "list_local_bridges", list)
-    for module in (interfaces, meeting):
+    for module in (interfaces, store_rendezvous):
         monkeypatch.setattr(module, "list_addresses", lambda: this.addresses)
 
     def choose(hosts: list[Addresses], routes: list[Route], interface: str | None = None) -> list[LinkAddress]:
@@ -50,7 +50,7 @@ def choose(monkeypatch: pytest.MonkeyPatch) -> Choose:
             this.addresses = hosts[rank]
             this.route = routes[rank]
             launched = LaunchedRank("a test", rank, len(hosts), "host0", False)
-            return choose_link_address(launched, Transport(interface=interface), Meeting(store, "host0"))
+            return choose_link_address(launched, Transport(interface=interface), Rendezvous(store, "host0"))
 
         with ThreadPoolExecutor(len(hosts)) as pool:
             return list(pool.map(work, range(len(hosts))))
@@ -74,12 +74,12 @@ def test_a_host_behind_a_router_uses_its_only_interface_or_asks_for_one(choose: 
 
 
 @pytest.mark.parametrize("interface", [None, "eth0"])
-def test_links_listen_at_the_address_of_the_meeting(choose: Choose, interface: str | None) -> None:
+def test_links_listen_at_the_address_of_the_rendezvous(choose: Choose, interface: str | None) -> None:
     for route in (OVER_IPV4, OVER_IPV6):
         assert choose([FIRST, SECOND], [route], interface) == [("eth0", route.other), ("eth0", route.own)]
 
 
-def test_a_named_interface_prevails_over_that_of_the_meeting(choose: Choose) -> None:
+def test_a_named_interface_prevails_over_that_of_the_rendezvous(choose: Choose) -> None:
     private = [("wg0", "10.8.0.1"), ("wg0", "10.8.0.2")]
     assert choose([[*FIRST, private[0]], [*SECOND, private[1]]], [OVER_IPV6], "wg0") == private
 
@@ -106,7 +106,9 @@ def test_a_route_to_this_host_is_known() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("machine")
-@pytest.mark.parametrize("launcher", [(*TORCHRUN, *MEETING), ("mpirun", "--hosts", "3", "--debian", "--", "decentral")])
+@pytest.mark.parametrize(
+    "launcher", [(*TORCHRUN, *RENDEZVOUS), ("mpirun", "--hosts", "3", "--debian", "--", "decentral")]
+)
 def test_ranks_on_three_debian_hosts_with_docker_train(launcher: tuple[str, ...], tmp_path: Path) -> None:
     done = netlab(*launcher, *TRAIN, "--out", str(tmp_path / "run"), seconds=120)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -1,7 +1,7 @@
 """How the ranks of a job meet at torch's store on the first host.
 
 Rank 0 or its launcher hosts the store. The other ranks find it by MASTER_ADDR and MASTER_PORT, or by an address that
-MPI broadcasts. Jobs with `survive` must not depend on one host, and use `endpoint_meeting.py`.
+MPI broadcasts. Jobs with `survive` must not depend on one host, and use `endpoint_rendezvous.py`.
 """
 
 import os
@@ -47,7 +47,7 @@ _GRACE_S = 5.0
 """Seconds that a call of torch may overrun its timeout before it is abandoned."""
 
 
-class Meeting(NamedTuple):
+class Rendezvous(NamedTuple):
     """The store where the ranks meet, and the address at which this rank found it."""
 
     store: Store
@@ -56,22 +56,22 @@ class Meeting(NamedTuple):
     follows_another: bool = False  # at rank 0, whether the launcher has run an earlier attempt with this store
 
 
-def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
+def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Rendezvous:
     """Connect to the job's store, and return the part of it that belongs to this attempt.
 
     torchrun keeps its store when it restarts the ranks, and the addresses of the previous attempt must not be read.
     Nor must a stranger pass off values of an earlier job, which on one machine has the same secret by default.
     """
-    meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MAX_RANKS_WITHOUT_KEEPER)
+    rendezvous = open_rendezvous(launched, transport, mpi_context, use_keeper=launched.size > MAX_RANKS_WITHOUT_KEEPER)
     if not uses_launcher_store() and read_secret() is not None:
-        return meeting
-    attempt = enter_attempt(meeting.store, launched.rank, launched.size, transport.connect_timeout_s)
-    return meeting._replace(store=attempt.store, follows_another=attempt.follows_another and uses_launcher_store())
+        return rendezvous
+    attempt = enter_attempt(rendezvous.store, launched.rank, launched.size, transport.connect_timeout_s)
+    return rendezvous._replace(store=attempt.store, follows_another=attempt.follows_another and uses_launcher_store())
 
 
-def open_meeting(
+def open_rendezvous(
     launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None, use_keeper: bool = False
-) -> Meeting:
+) -> Rendezvous:
     """Connect to the store of the job, which rank 0 or its launcher hosts, and return the job's part of it.
 
     Args:
@@ -88,7 +88,7 @@ def open_meeting(
         connect = partial(_meet_at_address, launched, transport, use_keeper)
         store, keeper = call_within(transport.connect_timeout_s + _GRACE_S, connect)
         job_store = _enter(store, launched, transport, is_public=uses_launcher_store())
-        return Meeting(job_store, str(launched.master), keeper)
+        return Rendezvous(job_store, str(launched.master), keeper)
     except WrongSecretError as error:
         raise explain_rejection(f"node {launched.rank}", str(error)) from error
     except TimeoutError as error:
@@ -175,20 +175,20 @@ def _start_store(
     return host_store(address, timeout_s, port), None
 
 
-def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, use_keeper: bool) -> Meeting:
+def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, use_keeper: bool) -> Rendezvous:
     """Meet at a free port of rank 0, whose addresses MPI broadcasts."""
-    hosts = _list_meeting_addresses(launched, transport)
+    hosts = _list_rendezvous_addresses(launched, transport)
     timeout_s = transport.connect_timeout_s
     if launched.rank == 0:
         only_address = select_only_address(hosts)
         hosts = [only_address] if only_address else hosts[:_MAX_ADDRESSES]
         store, keeper = _start_store(StoreAddress(hosts[0], only_address), timeout_s, 0, use_keeper)
-        meeting = Meeting(prepare_store(store, launched.one_machine), hosts[0], keeper)
+        rendezvous = Rendezvous(prepare_store(store, launched.one_machine), hosts[0], keeper)
         mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
-        return meeting
+        return rendezvous
     port, *hosts = mpi_context.broadcast_text("").split()
     host = find_reachable(hosts, int(port), timeout_s)
-    return Meeting(_enter(connect_to_store(host, int(port), timeout_s), launched, transport), host)
+    return Rendezvous(_enter(connect_to_store(host, int(port), timeout_s), launched, transport), host)
 
 
 def get_named_interface(transport: Transport) -> str:
@@ -196,7 +196,7 @@ def get_named_interface(transport: Transport) -> str:
     return transport.interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]
 
 
-def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> list[str]:
+def _list_rendezvous_addresses(launched: LaunchedRank, transport: Transport) -> list[str]:
     """Return the addresses of this host at which the other ranks may reach it."""
     if launched.one_machine:
         return [LOOPBACK]

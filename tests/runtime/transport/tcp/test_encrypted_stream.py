@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from decentral.runtime.transport.links import BrokenLinkError, WrongSizeError
-from decentral.runtime.transport.tcp import sealed_stream
-from decentral.runtime.transport.tcp.sealed_stream import RECORD_BYTES, SealedStream
+from decentral.runtime.transport.tcp import encrypted_stream
+from decentral.runtime.transport.tcp.encrypted_stream import RECORD_BYTES, EncryptedStream
 from tests.runtime.transport.tcp.endpoints import PATIENCE_S, connect_ends
 
 pytestmark = pytest.mark.timeout(60)
@@ -22,11 +22,11 @@ MESSAGES = b"first " * 20, b"other " * 20, b"third " * 20
 def test_messages_of_any_size_and_batching_arrive_across_new_keys(
     connections: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sealed_stream, "REKEY_BYTES", 3 * RECORD_BYTES)
+    monkeypatch.setattr(encrypted_stream, "REKEY_BYTES", 3 * RECORD_BYTES)
     random = Random(connections)
     batches = [[random.randbytes(random.choice(SIZES)) for _ in range(random.randint(1, 4))] for _ in range(12)]
     ends = connect_ends(connections)
-    sender, receiver = (SealedStream(end, PATIENCE_S) for end in ends)
+    sender, receiver = (EncryptedStream(end, PATIENCE_S) for end in ends)
     with closing(sender), closing(receiver), ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: [sender.send(*batch) for batch in batches])
         for message in (message for batch in batches for message in batch):
@@ -35,17 +35,17 @@ def test_messages_of_any_size_and_batching_arrive_across_new_keys(
     assert receiver._receiving._turns > connections
 
 
-def record_messages() -> tuple[list[bytes], Callable[[bytes], SealedStream]]:
+def record_messages() -> tuple[list[bytes], Callable[[bytes], EncryptedStream]]:
     """Return the record of each message as it is on the wire, and what gives any bytes to the real receiver."""
     sending, tapped = connect_ends()
-    with closing(SealedStream(sending)) as sender, tapped.connections[0] as tap:
+    with closing(EncryptedStream(sending)) as sender, tapped.connections[0] as tap:
         records = [(sender.send(message), tap.recv(1000))[1] for message in MESSAGES]
 
-    def deliver(content: bytes) -> SealedStream:
+    def deliver(content: bytes) -> EncryptedStream:
         forged, receiving = connect_ends()
         with forged.connections[0] as connection:
             connection.sendall(content)
-        return SealedStream(tapped._replace(connections=receiving.connections), PATIENCE_S)
+        return EncryptedStream(tapped._replace(connections=receiving.connections), PATIENCE_S)
 
     return records, deliver
 
@@ -58,7 +58,7 @@ def test_the_wire_shows_nothing_of_a_message() -> None:
 
 
 def test_a_message_that_ends_between_two_records_is_not_received(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sealed_stream, "RECORD_BYTES", 64)
+    monkeypatch.setattr(encrypted_stream, "RECORD_BYTES", 64)
     (records, *_), deliver = record_messages()
     first_record = records[: 4 + 64 + 16]  # its size, its content and its tag
     with closing(deliver(first_record)) as receiver, pytest.raises(BrokenLinkError, match="connection closed"):
@@ -95,10 +95,10 @@ def test_a_message_that_is_too_long_is_refused_by_its_size() -> None:
         receiver.receive(99)
 
 
-def test_nothing_is_sealed_after_a_send_has_failed() -> None:
+def test_nothing_is_encrypted_after_a_send_has_failed() -> None:
     """The next record would have the nonce of the one that has gone out in part."""
     own, other = connect_ends()
-    with closing(SealedStream(own, timeout_s=0.01)) as stream, closing(other):
+    with closing(EncryptedStream(own, timeout_s=0.01)) as stream, closing(other):
         with pytest.raises(BrokenLinkError):
             stream.send(bytes(1 << 26))  # which nobody reads
         other.connections[0].settimeout(0.1)
@@ -111,7 +111,7 @@ def test_nothing_is_sealed_after_a_send_has_failed() -> None:
 
 @pytest.mark.parametrize("closed_end", [0, 1], ids=["here", "there"])
 def test_closing_either_end_ends_the_wait_for_half_a_message(closed_end: int) -> None:
-    streams = [SealedStream(end) for end in connect_ends()]
+    streams = [EncryptedStream(end) for end in connect_ends()]
     with ThreadPoolExecutor(2) as pool:
         waits = [pool.submit(streams[0].send, bytes(1 << 26)), pool.submit(streams[0].receive, 100)]
         streams[1]._connections[0].recv(1)  # the message has begun
