@@ -95,11 +95,11 @@ def test_an_error_of_the_writer_ends_a_control_link(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(threading, "excepthook", lambda uncaught: errors.put(uncaught.exc_value))
     is_closed = threading.Event()
 
-    def sleep_until_closed(_size: int) -> None:
+    def sleep_until_closed(*_: object) -> None:
         is_closed.wait()
         raise BrokenLinkError(CLOSED)
 
-    link = Mock(receive=sleep_until_closed, close=is_closed.set, send_and_wait=Mock(side_effect=MemoryError))
+    link = Mock(receive_and_parse=sleep_until_closed, close=is_closed.set, send_and_wait=Mock(side_effect=MemoryError))
     control = ControlLink(1, link)
     control.start(lambda *_: None)
     control.send(["hello"])

@@ -1,7 +1,8 @@
 """Control links, over which any thread sends short messages without waiting.
 
 Collectives along the graph, the checkpoint coordinator and the notices of `survive` each have control links of their
-own. Each end of a control link has one thread that writes and one that reads.
+own. Each end of a control link has one thread that writes and one that reads. They handle plain bytes: each call
+of torch would give up Python's lock, and the tree all-reduce under `survive` sends a hundred messages in a step.
 """
 
 import json
@@ -14,17 +15,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
+from decentral.runtime.transport.links import BrokenLinkError, Link
 from decentral.runtime.transport.media.shared_memory import SharedLink
+from decentral.runtime.transport.media.transfer_queue import view_bytes
 
 FRAME_BYTES = 1 << 18
 """Bytes of the longest frame of a control link."""
 PIECE_BYTES = FRAME_BYTES - 256
 """Bytes of data that fit into one message beside a few fields."""
 NO_DATA = torch.empty(0, dtype=torch.uint8, device="cpu")
-_SMALLEST_FRAME_BYTES = 1 << 10  # frames have few sizes, since pools keep them by size
-_SENT_MULTIPLE_BYTES = 64  # what is sent of a frame is padded to a multiple of this
-_LENGTH_BYTES = 4  # a frame begins with the length of its JSON text
+_SENT_MULTIPLE_BYTES = 64  # a message is padded to a multiple of this
+_LENGTH_BYTES = 4  # a message begins with the length of its JSON text
 _SHORTEST_PAUSE_S = 1e-4
 _LONGEST_PAUSE_S = 1e-2
 
@@ -59,7 +60,7 @@ class ControlLink:
             thread.start()
 
     def send(self, fields: Sequence[Any], data: Tensor = NO_DATA) -> None:
-        """Queue a message. `data: (k,)` must not change until it has arrived. Empty `fields` end the link."""
+        """Queue a message. `data: (k,)`, on the CPU, must not change until it has arrived. No `fields` end the link."""
         if not self.has_ended.is_set():
             self._unsent.put((fields, data))
 
@@ -81,15 +82,12 @@ class ControlLink:
         return f"This error ends the control link to node {self.neighbor}, and any heartbeats over it."
 
     def _send_queued(self) -> None:
-        frame_pool = get_frame_pool(self.link)
         with suppress(BrokenLinkError):  # the reading thread finds the link broken too, and reports its end
             while True:
                 fields, data = self._unsent.get()
                 if not self._wait_for_room():
                     return
-                frame, size = _encode_message(fields, data, frame_pool)
-                self.link.send_and_wait(frame if isinstance(self.link, SharedLink) else frame[:size])
-                frame_pool.release(frame)
+                self.link.send_and_wait(_encode_message(fields, data))
                 if not fields:
                     return
 
@@ -122,43 +120,24 @@ class ControlLink:
     def _receive_message(self) -> tuple[list[Any], Tensor] | None:
         """Return the fields and data of the next message; None if the link has ended, or a frame is malformed."""
         try:
-            frame = self.link.receive(FRAME_BYTES)
-        except BrokenLinkError:
+            fields, data = self.link.receive_and_parse(FRAME_BYTES, _decode_message)
+        except (BrokenLinkError, IndexError, TypeError, ValueError):
             return None
-        try:
-            fields, data = _decode_message(frame)
-        except (IndexError, TypeError, ValueError):
-            return None
-        self.link.release(frame)
         return (fields, data) if fields else None
 
 
-def get_frame_pool(link: Link) -> FramePool:
-    """Return a pool whose frames any thread can send over a link."""
-    return link.frame_pool if isinstance(link, SharedLink) else FramePool()
-
-
-def _encode_message(fields: Sequence[Any], data: Tensor, frame_pool: FramePool) -> tuple[Tensor, int]:
-    """Return a frame that holds a message, and the number of its bytes that must be sent."""
+def _encode_message(fields: Sequence[Any], data: Tensor) -> bytearray:
     text = json.dumps([data.nbytes, *fields]).encode()
-    head = bytearray(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
-    used_bytes = len(head) + data.nbytes
-    frame_bytes = _SMALLEST_FRAME_BYTES
-    while frame_bytes < used_bytes:
-        frame_bytes *= 4
-    frame = frame_pool.acquire(frame_bytes)
-    frame[: len(head)] = torch.frombuffer(head, dtype=torch.uint8)
-    frame[len(head) : used_bytes] = data.view(torch.uint8) if data.numel() else NO_DATA
-    padding_bytes = -used_bytes % _SENT_MULTIPLE_BYTES
-    sent_bytes = used_bytes + padding_bytes
-    frame[used_bytes:sent_bytes] = 0  # otherwise the padding would leak what the memory held before
-    return frame, sent_bytes
+    message = bytearray(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+    if data.numel():
+        message += view_bytes(data)
+    message += bytes(-len(message) % _SENT_MULTIPLE_BYTES)
+    return message
 
 
-def _decode_message(frame: Tensor) -> tuple[list[Any], Tensor]:
+def _decode_message(message: memoryview) -> tuple[list[Any], Tensor]:
     """Return the fields of a message, and a copy of its data as bytes."""
-    content = frame.numpy()
-    data_start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES].tobytes(), "little")
-    data_bytes, *fields = json.loads(content[_LENGTH_BYTES:data_start].tobytes())
-    data = frame[data_start : data_start + data_bytes].clone() if data_bytes else NO_DATA
-    return fields, data
+    data_start = _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], "little")
+    data_bytes, *fields = json.loads(bytes(message[_LENGTH_BYTES:data_start]))
+    data = bytearray(message[data_start : data_start + data_bytes])
+    return fields, torch.frombuffer(data, dtype=torch.uint8) if data else NO_DATA

@@ -9,8 +9,9 @@ A frame is a header and a payload in one tensor of bytes (see `frames.py`). An o
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
+import torch
 from torch import Tensor
 
 from decentral.interface.peer import Payload
@@ -24,7 +25,7 @@ from decentral.runtime.transport.media.mpi_windows import Window
 
 FOR_EVER_S = 30 * 86_400.0
 """A timeout for calls that must have one, and are to wait without end."""
-
+Parsed = TypeVar("Parsed")
 
 POSTED_BYTES = 1 << 25
 """Most memory for the receives that a link posts ahead, unless that would allow fewer than FEWEST_POSTED of them."""
@@ -159,10 +160,17 @@ class Link(ABC):
         """
         raise NotImplementedError(f"{self.name} links do not support messages")
 
-    def send_and_wait(self, frame: Tensor) -> None:
-        """Send a message, and return once its frame may be released. No other thread may send over this link."""
-        if (wait := self.send(frame)) is not None:
+    def send_and_wait(self, message: bytearray) -> None:
+        """Send bytes as a single message, and wait until they have left. No other thread may send over this link."""
+        if (wait := self.send(torch.frombuffer(message, dtype=torch.uint8))) is not None:
             wait(FOR_EVER_S)
+
+    def receive_and_parse(self, size: int, parse: Callable[[memoryview], Parsed]) -> Parsed:
+        """Return what `parse` makes of the next message's bytes, which it must not keep; see `receive`."""
+        frame = self.receive(size)
+        parsed = parse(frame.numpy().data)
+        self.release(frame)
+        return parsed
 
     def receive(self, size: int) -> Tensor:
         """Sleep until a message arrives, and return its frame, which may be longer than the message.

@@ -13,7 +13,6 @@ import torch
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.connect import Connector
-from decentral.runtime.transport.control_links import get_frame_pool
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
 from decentral.runtime.transport.media.shared_memory import LocalListener, SharedFramePool, SharedLink
@@ -144,7 +143,7 @@ def _close_on_failure(links: list[Link]) -> Iterator[None]:
 
 def send_bytes(link: Link, content: bytes, timeout_s: float) -> None:
     """Send bytes over a link whose other end calls `receive_bytes`."""
-    frame_pool = get_frame_pool(link)
+    frame_pool = link.frame_pool if isinstance(link, SharedLink) else FramePool()
     frame = frame_pool.acquire(len(content))
     try:
         frame.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))

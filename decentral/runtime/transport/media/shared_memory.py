@@ -49,6 +49,7 @@ _FILE_SPACE = socket.CMSG_LEN(_FILE.size)
 _NO_WAIT = int(socket.MSG_DONTWAIT)
 _LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
 _ACCEPT_SLICE_S = 0.1  # how often a listener checks whether to go on waiting
+_SMALLEST_MESSAGE_BYTES = 1 << 10  # the frames of `send_and_wait` have few sizes, since pools keep them by size
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _LEAST_ASIDE_BYTES = 1 << 16
@@ -227,6 +228,15 @@ class SharedLink(Link):
 
     def send(self, frame: Tensor) -> None:
         self.announce(self.frame_pool.slot_of(frame), 0)
+
+    def send_and_wait(self, message: bytearray) -> None:
+        size = _SMALLEST_MESSAGE_BYTES
+        while size < len(message):
+            size *= 4
+        frame = self.frame_pool.acquire(size)
+        frame.numpy().data[: len(message)] = message
+        self.send(frame)
+        self.frame_pool.release(frame)
 
     def send_aside(self, numbers: Tensor) -> Wait:
         slot = self.frame_pool.take_slot(_fit_slot(numbers))

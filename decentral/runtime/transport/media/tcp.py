@@ -5,11 +5,12 @@ asks for them; for exchanges a reader thread receives, so that frames travel whi
 frame in an exchange sends an empty message, so neither end completes an exchange that the other has not begun.
 """
 
+from collections.abc import Callable
 from time import monotonic
 
 from torch import Tensor
 
-from decentral.runtime.transport.links import Finish, FramePool, Link, Sending, Wait
+from decentral.runtime.transport.links import Finish, FramePool, Link, Parsed, Sending, Wait
 from decentral.runtime.transport.media.transfer_queue import NO_FRAME, TransferQueue, view_bytes
 from decentral.runtime.transport.tcp.encrypted_stream import EncryptedStream, StreamEnd
 
@@ -63,8 +64,11 @@ class TcpLink(Link):
         self._last_sent_bytes = frame.nbytes
         return self._sends.submit(view_bytes(frame))
 
-    def send_and_wait(self, frame: Tensor) -> None:
-        self._stream.send(view_bytes(frame))
+    def send_and_wait(self, message: bytearray) -> None:
+        self._stream.send(message)
+
+    def receive_and_parse(self, size: int, parse: Callable[[memoryview], Parsed]) -> Parsed:
+        return parse(memoryview(self._stream.receive(size)))
 
     def has_room(self) -> bool:
         # The system would take many small frames at once, and they would grow old in its buffer.
