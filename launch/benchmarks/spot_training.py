@@ -12,7 +12,7 @@ recipe `wide` and only sleeps. The victims are the ranks above 0 in turn, so tha
                    --kill-every 65 --first-kill 30 --seed 1; at 32 bits --steps 460 --lr 1e-4 --kill-every 42
                    --first-kill 15, and `restart --bits 32` is plain DDP
     2.5 M          --rate 25100kbit ... --bits 2 --sleeping-width 280 --microbatch-s 0.9
-    122 M          --rate 86400kbit ... --bits 2 --sleeping-width 768 --layers 17 --microbatch-s 12.9
+    124 M          --rate 88200kbit ... --bits 2 --sleeping-width 776 --layers 17 --microbatch-s 12.9
 """
 
 import json
