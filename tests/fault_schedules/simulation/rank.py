@@ -65,4 +65,5 @@ class Builder(SurvivalBuilder):
 
     def _build_membership(self, run: RunInfo, links: Links) -> tuple[SurvivingNeighbors, SurvivingGroup]:
         rank = self._rank
+        rank.group.grace_s = run.grace_s  # the group is older than the run
         return SurvivingNeighbors(run, links, rank.world.transport, rank.readmission, rank), rank.group
