@@ -121,7 +121,7 @@ class ControlLink:
         """Return the fields and data of the next message; None if the link has ended, or a frame is malformed."""
         try:
             fields, data = self.link.receive_and_parse(FRAME_BYTES, _decode_message)
-        except (BrokenLinkError, IndexError, TypeError, ValueError):
+        except BrokenLinkError:
             return None
         return (fields, data) if fields else None
 
@@ -136,8 +136,11 @@ def _encode_message(fields: Sequence[Any], data: Tensor) -> bytearray:
 
 
 def _decode_message(message: memoryview) -> tuple[list[Any], Tensor]:
-    """Return the fields of a message, and a copy of its data as bytes."""
+    """Return the fields of a message, and a copy of its data as bytes; no fields if it is malformed."""
     data_start = _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], "little")
-    data_bytes, *fields = json.loads(bytes(message[_LENGTH_BYTES:data_start]))
-    data = bytearray(message[data_start : data_start + data_bytes])
+    try:
+        data_bytes, *fields = json.loads(bytes(message[_LENGTH_BYTES:data_start]))
+        data = bytearray(message[data_start : data_start + data_bytes])
+    except (IndexError, TypeError, ValueError):
+        return [], NO_DATA
     return fields, torch.frombuffer(data, dtype=torch.uint8) if data else NO_DATA
