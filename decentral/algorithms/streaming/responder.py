@@ -51,7 +51,7 @@ class StreamResponder:
     What must last is kept in `node.state`. `Responder` describes the attributes that are not listed here.
 
     Args:
-        x: `(d,)`, the model. Only `settle` and `flush` use it, which run in the node's own thread.
+        x: `(d,)`, the model. Only the node's own thread uses it.
         fixes_window: whether the user has given `window`, so that streams must not raise it.
         fixes_fragment: whether the user has given `fragment`, so that streams must not bundle fragments.
     """
@@ -105,8 +105,10 @@ class StreamResponder:
         """Handle a neighbor's message or death, or a deadline if `message` is None; return what to send."""
         node = self.node
         node.now_s = now_s
-        if node.state.shadow is None:  # before a segment's first `settle`, the only message is that of a death
+        if node.state.pace.stepped_s == -inf:
+            # Before a segment's first `settle`, only deaths are told, and by the node's own thread.
             if message is not None and message.sender in node.state.pace.neighbors:
+                ensure_shadow(node, self.x, is_training=self.moment is not Moment.END)
                 forget_member(node, message.sender)
             return []
         self._update_pairs()

@@ -115,6 +115,26 @@ def test_a_death_between_two_segments_is_told_before_the_shadow_exists() -> None
     assert {to for to, _ in responder.settle(1.0)} == {1}
 
 
+def test_deaths_between_two_segments_end_the_exchanges_that_were_left_open() -> None:
+    topology, x = shipped("complete", 3), torch.zeros(8)
+    mixer = Streams(outer_momentum=0.5).for_topology(topology)
+    peers = [peer_at(topology, node, ()) for node in range(3)]
+    owner, state, _ = states = [mixer.init(x, peer) for peer in peers]
+    first, second, _ = (
+        mixer.build_responder(each, x, peer, Moment.STEP) for each, peer in zip(states, peers, strict=True)
+    )
+    second.settle(0.0)
+    for to, payload in first.settle(0.0):
+        if to == 1:
+            second.respond(Message(0, 0, payload), 0.0)
+    assert owner.holds.keys() & state.holds.keys()
+    mixer.resume(state, peers[1])
+    peers[1].lost = {0, 2}
+    responder = mixer.build_responder(state, x, peers[1], Moment.START)
+    assert [responder.respond(Message(dead, SENDER_DIED, ()), 1.0) for dead in (0, 2)] == [[], []]
+    assert not state.holds
+
+
 def simulate_passes(monkeypatch: pytest.MonkeyPatch, rounds: int, **clock: Any) -> dict[str, int | float]:
     """Return the statistics of a node's streams at its last step."""
     found: dict[str, int | float] = {}
