@@ -69,7 +69,7 @@ class CharacterGPT(nn.Module):
     def forward(self, characters: Tensor) -> Tensor:
         states = self.characters(characters) + self.positions
         for layer in self.layers:
-            states = layer(states, self.causal_mask, is_causal=True)
+            states = layer(states, self.causal_mask.to(states.device), is_causal=True)
         return self.head(states)
 
 

@@ -189,7 +189,7 @@ def _train(prepared: PreparedRun, rows: list[Evaluation] | None = None) -> float
             modules = simulate(replace(prepared, task=replace(prepared.task, data=few_tests)), rows.append)
     except DivergedError:
         return inf
-    return score(_average_models([*modules.values()]).float(), data, pass_size=prepared.task.pass_size).loss
+    return score(_average_models([*modules.values()]).float().cpu(), data, pass_size=prepared.task.pass_size).loss
 
 
 def choose_rank(layout: Layout, bits: float = 4) -> int:

@@ -97,6 +97,7 @@ class Study:
     recipe: Recipe
     kept: Path
     trains: bool = True  # whether runs that are not kept are made
+    device: str = "cpu"
 
     def run(self, method: str, seed: int, length: float = 1.0) -> Settings:
         """Return the result of a run, which is made only if it is not kept."""
@@ -105,7 +106,7 @@ class Study:
         if read_kept(self.kept, key) is None:
             if not self.trains:
                 raise NotRunError
-            keep(self.kept, key, METHODS[method](self.recipe, experiment))
+            keep(self.kept, key, METHODS[method](self.recipe, experiment | {"device": self.device}))
         return read_kept(self.kept, key)
 
     def find_loss(self, method: str, seeds: int, length: float = 1.0) -> float:
@@ -154,6 +155,7 @@ def main() -> None:
     )
     parser.add_argument("--lr-factor", type=float, default=1.0, help="multiplies the learning rate of all methods")
     parser.add_argument("--only-kept", action="store_true", help="print the stored results without training")
+    parser.add_argument("--device", default="cpu", help="on which the nodes train, such as cuda")
     given = parser.parse_args()
     if unknown := [name for name in given.tasks if name not in ALL_RECIPES]:
         parser.error(f"unknown task {unknown[0]}; choose from {', '.join(ALL_RECIPES)}")
@@ -163,7 +165,7 @@ def main() -> None:
     torch.set_flush_denormal(True)
     print(format_row(["task", "DDP's loss", f"loss of {given.methods[0]}", *given.methods]))
     for name in given.tasks:
-        study = Study(ALL_RECIPES[name].scale_lr(given.lr_factor), given.kept, trains=not given.only_kept)
+        study = Study(ALL_RECIPES[name].scale_lr(given.lr_factor), given.kept, not given.only_kept, given.device)
         print(format_row([f"`{name}`", *study.list_cells(given.methods, given.seeds)]), flush=True)
 
 
