@@ -43,7 +43,7 @@ class Transport(Section):
     interface: str | None = None
     """Network interface between hosts, such as eth0; by default that of the rendezvous."""
     emulate: NetworkOrName = None
-    """Network to emulate between the processes of one machine, over gloo."""
+    """Network to emulate between the processes of one machine."""
     survive: bool = False
     """Fault tolerance: whether `train` continues when nodes fail or hang. Works over tcp or shared memory. `speedup`
     measures its overhead against baselines without it, but terminates if a process dies."""

@@ -6,12 +6,13 @@ A frame still crosses the machine directly. Its sender reserves all edges and up
 import fcntl
 import mmap
 import os
+from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
+from itertools import chain
 from threading import Lock
 from time import monotonic, sleep
-
-import numpy as np
 
 from decentral.config.networks import LinkTable
 from decentral.runtime.emulation.paced_links import PACKET_BYTES, Pacer
@@ -19,28 +20,32 @@ from decentral.runtime.simulator.graph_links import GraphLinks, compute_multicas
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from decentral.topology.routing import GraphNetwork, Segment
-from decentral.topology.trees.network import Floats
 from decentral.topology.trees.routes import Routes
 
 _INTERVALS = 64
+_LINE_NUMBERS = 1 + 2 * _INTERVALS
 _PATIENCE_S = 0.1  # for the lock, which a process that was stopped may hold for ever
 
 
 class SharedLine(SimulatedLine):
-    """A line whose latest busy intervals are in shared memory.
+    """A line whose busy intervals are in shared memory, as far as they have not passed.
 
     Args:
-        shared: `(_INTERVALS, 2)`, ascending; zeros where there is no interval yet.
+        shared: `_LINE_NUMBERS` floats: how many intervals there are, and then the beginning and end of each.
     """
 
-    def __init__(self, bytes_s: float, shared: Floats) -> None:
+    def __init__(self, bytes_s: float, shared: "memoryview[float]") -> None:
         super().__init__(bytes_s)
         self._shared = shared
 
     def carry(self, nbytes: float, at_s: float) -> float:
-        self.busy = [*map(tuple, self._shared.tolist())]
+        shared = self._shared
+        now_s = min(monotonic(), at_s)
+        places = range(1, 2 * int(shared[0]), 2)
+        self.busy = [(shared[at], shared[at + 1]) for at in places if shared[at + 1] > now_s]
         until_s = super().carry(nbytes, at_s)
-        self._shared[:] = ([(0.0, 0.0)] * _INTERVALS + self.busy)[-_INTERVALS:]
+        kept = self.busy[-_INTERVALS:]
+        shared[: 1 + 2 * len(kept)] = array("d", [len(kept), *chain.from_iterable(kept)])
         return until_s
 
 
@@ -49,15 +54,18 @@ class SharedLines:
 
     def __init__(self, file: int, count: int) -> None:
         self._file = file
-        shape = (max(count, 1), _INTERVALS, 2)
-        size = 8 * int(np.prod(shape))
+        size = 8 * _LINE_NUMBERS * max(count, 1)
         os.ftruncate(self._file, size)
-        self._busy = np.frombuffer(mmap.mmap(self._file, size)).reshape(shape)
+        self._numbers = memoryview(mmap.mmap(self._file, size)).cast("d")
         self._thread_lock = Lock()
 
     def assign(self, segments: Mapping[Segment, float]) -> dict[Segment, SharedLine]:
         """Return a line for each segment, given their bytes per second in the same order at all ranks."""
-        return {key: SharedLine(rate, busy) for (key, rate), busy in zip(segments.items(), self._busy, strict=False)}
+        starts = range(0, len(self._numbers), _LINE_NUMBERS)
+        return {
+            key: SharedLine(rate, self._numbers[start : start + _LINE_NUMBERS])
+            for (key, rate), start in zip(segments.items(), starts, strict=False)
+        }
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -91,6 +99,7 @@ class GraphPacer(Pacer):
     def begin_run(self, *, has_server: bool) -> None:
         network = self._network.place_server() if has_server else self._network
         self._links = GraphLinks(network, self._lines.assign(network.segments))
+        self._measure_path = cache(lambda receiver: network.measure_path(network.find_path(self.node, receiver)))
 
     def fit_routes(self, routes: Routes, nbytes: float) -> Routes:
         return fit_routes(self._network, routes, nbytes)
@@ -124,8 +133,7 @@ class GraphPacer(Pacer):
             self._free_s[receiver] = sent_s
         if nbytes > PACKET_BYTES:
             return sent_s, arrival_s
-        network = self._links.network
-        latency_s, bytes_s = network.measure_path(network.find_path(self.node, receiver))
+        latency_s, bytes_s = self._measure_path(receiver)
         sent_s = now_s + nbytes / PAYLOAD_SHARE / bytes_s
         return sent_s, sent_s + latency_s
 

@@ -13,7 +13,7 @@ from time import monotonic, sleep
 import torch
 from torch import Tensor
 
-from decentral.runtime.emulation.paced_links import PacedLink, Pacer
+from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.transport.frames import read_counted_bytes
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
@@ -28,10 +28,10 @@ class PacedGroup(WorldGroup):
         pacer: computes the time of a message on the emulated network.
     """
 
-    name = PacedLink.name
     is_paced = True
 
     def __init__(self, group: WorldGroup, members: Sequence[int], pacer: Pacer) -> None:
+        self.name = f"{group.name}, emulated"
         self._group = group
         self._members = members
         self._pacer = pacer

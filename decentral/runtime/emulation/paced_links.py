@@ -1,7 +1,7 @@
 """Links that hold each frame back until it would have arrived on an emulated network.
 
 A node's *line* is its own connection to the network, which all of its links share. The sender of a frame reserves time
-on its line and on the link. The frame itself crosses the machine at once, followed by a *stamp*: its size, and the time
+on its line and on the link. The frame itself crosses the machine at once, with a *stamp*: its size, and the time
 from which it needs the receiver's line. The receiver reserves that time, and sleeps until the frame would have passed.
 The processes share nothing but the machine's monotonic clock.
 """
@@ -19,16 +19,18 @@ import torch
 from torch import Tensor
 
 from decentral.config.networks import LinkTable
+from decentral.runtime.emulation.stamps import NotedStamps, SeparateStamps
 from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from decentral.runtime.transport.frames import read_counted_bytes
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
-from decentral.runtime.transport.media.gloo import GlooLink
-from decentral.runtime.transport.media.tcp import TcpLink
+from decentral.runtime.transport.media.shared_memory import SharedLink
 from decentral.topology.trees.routes import Routes
 
 T = TypeVar("T")
+FindEnd = Callable[[float], float]
+"""Given a timeout, waits for a frame's stamp, and returns when the frame has left, or arrived, in the emulation."""
 
 PACKET_BYTES = 256  # frames up to this size, such as heartbeats, do not queue behind other frames
 
@@ -123,7 +125,7 @@ class Pacer:
             arrival_s = self._incoming.carry(nbytes, due_s)
         return arrival_s if nbytes > PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s
 
-    def pace(self, link: GlooLink | TcpLink, neighbor: int) -> Link:
+    def pace(self, link: Link, neighbor: int) -> Link:
         """Wrap the link to a neighbor, so that it is as slow as the emulated network."""
         return PacedLink(link, neighbor, self)
 
@@ -131,25 +133,24 @@ class Pacer:
 class PacedLink(Link):
     """Link that sends frames over a real link, and ends each wait only when the emulated network would."""
 
-    name = "gloo, emulated"
-
-    def __init__(self, link: GlooLink | TcpLink, neighbor: int, pacer: Pacer) -> None:
+    def __init__(self, link: Link, neighbor: int, pacer: Pacer) -> None:
+        self.name = f"{link.name}, emulated"
         self._link = link
         self._neighbor = neighbor
         self._pacer = pacer
         self._is_closed = Event()
+        self._stamps = NotedStamps(link) if isinstance(link, SharedLink) else SeparateStamps(link)
+        if isinstance(link, SharedLink):
+            link.waits_actively = False  # waits are long, and other ranks need the core
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
-        finish = self._link.start_exchange(outgoing, incoming, overlapped)
-        stamps = []
-        if incoming:
-            stamps.append(self._await_stamp())
-        if outgoing is not None:
-            stamps.append(self._send_stamp(outgoing))
-        return partial(self._finish, finish, stamps)
+        begin = partial(self._link.start_exchange, outgoing, incoming, overlapped)
+        finish, stamps = (begin(), []) if outgoing is None else self._send_stamped(outgoing, begin)
+        return partial(self._finish, finish, [self._await_stamp(), *stamps] if incoming else stamps)
 
     def send(self, frame: Tensor) -> Wait:
-        return partial(self._finish, self._link.send(frame), [self._send_stamp(frame)])
+        wait, stamps = self._send_stamped(frame, partial(self._link.send, frame))
+        return partial(self._finish, wait or (lambda _: None), stamps)
 
     def receive(self, size: int) -> Tensor:
         frame = self._link.receive(size)
@@ -158,35 +159,31 @@ class PacedLink(Link):
         return frame
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        return partial(self._finish, self._link.send_aside(numbers), [self._send_stamp(numbers.view(torch.uint8))])
+        begin = partial(self._link.send_aside, numbers)
+        return partial(self._finish, *self._send_stamped(numbers.view(torch.uint8), begin))
 
     def receive_aside(self, numbers: Tensor) -> Wait:
         return partial(self._finish, self._link.receive_aside(numbers), [self._await_stamp()])
 
-    def _send_stamp(self, frame: Tensor) -> Callable[[float], float]:
-        """Begin to send a frame's stamp; return a function that waits for that, and returns when the frame has left."""
+    def _send_stamped(self, frame: Tensor, begin: Callable[[], T]) -> tuple[T, list[FindEnd]]:
+        """Reserve the way of a frame, and `begin` to send it with its stamp; return the result, and the frame's end."""
         nbytes = read_counted_bytes(frame)
         sent_s, due_s = self._pacer.reserve_departure(self._neighbor, nbytes)
-        wait = self._link.send_aside(torch.tensor([nbytes, due_s], dtype=torch.float64, device="cpu"))
+        begun, wait = self._stamps.send((nbytes, due_s), begin)
 
         def find_end_s(timeout_s: float) -> float:
-            wait(timeout_s)
+            if wait is not None:
+                wait(timeout_s)
             return sent_s
 
-        return find_end_s
+        return begun, [find_end_s]
 
-    def _await_stamp(self) -> Callable[[float], float]:
+    def _await_stamp(self) -> FindEnd:
         """Begin to receive a stamp; return a function that waits for it, and returns when its frame has arrived."""
-        stamp = torch.empty(2, dtype=torch.float64, device="cpu")
-        wait = self._link.receive_aside(stamp)
+        read = self._stamps.expect()
+        return lambda timeout_s: self._pacer.reserve_arrival(*read(timeout_s))
 
-        def find_end_s(timeout_s: float) -> float:
-            wait(timeout_s)
-            return self._pacer.reserve_arrival(int(stamp[0]), float(stamp[1]))
-
-        return find_end_s
-
-    def _finish(self, finish: Callable[[float], T], stamps: list[Callable[[float], float]], timeout_s: float) -> T:
+    def _finish(self, finish: Callable[[float], T], stamps: list[FindEnd], timeout_s: float) -> T:
         """Finish an operation of the real link, and then sleep until the emulated end of each of its frames."""
         deadline_s = monotonic() + timeout_s
         result = finish(timeout_s)

@@ -451,11 +451,15 @@ class World:
             port=self.port if self.links_by_tcp else None,
             address="" if self.one_machine else (self.address or socket.gethostname()),
         )
-        return connector if self.pacer is None else replace(connector, pace=self.pacer.pace)
+        if self.pacer is None:
+            return connector
+        # gloo's own work for a message would take more of the processor than the method's.
+        medium = transport.name if self.links_by_tcp else "auto"
+        return replace(connector, transport=medium, make_mpi_link=None, pace=self.pacer.pace)
 
     def build_tcp_connector(self, epoch: int) -> Connector:
         """Build a connector that can make TCP links through `port`, whichever transport the job uses."""
-        return replace(self.build_connector(epoch), port=self.port)
+        return replace(self.build_connector(epoch), transport=self.transport.name, port=self.port)
 
     def _mpi_link_factory(self, mpi_context: MPIContext, tag: int, largest: int, pushed: int) -> MakeLink:
         # Pushes within a host need an MPI window only under `transport: mpi`; other transports use shared memory.

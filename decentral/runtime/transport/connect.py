@@ -23,7 +23,6 @@ from decentral.runtime.transport.authentication import authenticate
 from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
-from decentral.runtime.transport.media.gloo import GlooLink
 from decentral.runtime.transport.media.process_group_links import Backend, Communicator, ProcessGroupLink
 from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,
@@ -132,7 +131,7 @@ class Connector:
     pinned: bool = False  # whether the node computes on a GPU, so that frames in CPU memory should be page-locked
     port: Port | None = None  # if given, encrypted TCP through this port replaces the transport's opener
     address: str = ""  # of this host, for error messages
-    pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # slows a link down, in an emulated network
+    pace: Callable[[Link, int], Link] = lambda link, _: link  # slows a link down, in an emulated network
     is_bulk: bool = True  # whether links over TCP carry so much that they may need several connections
 
     def connect(self, neighbors: Iterable[int]) -> Links:
@@ -206,7 +205,7 @@ class Connector:
         frame_pool = self._create_frame_pool(shared=bool(local_sockets))
         local_links: dict[int, Link] = {}
         if isinstance(frame_pool, SharedFramePool):
-            local_links = {other: SharedLink(connection, frame_pool) for other, connection in local_sockets.items()}
+            local_links = {j: self.pace(SharedLink(end, frame_pool), j) for j, end in local_sockets.items()}
         remaining = [neighbor for neighbor in neighbors if neighbor not in local_links]
         links = {**local_links, **self._call_opener(remaining, deadline)}
         # TLS has proven the secret for links over TCP.

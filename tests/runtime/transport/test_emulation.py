@@ -53,7 +53,7 @@ def test_a_preset_limits_every_pair_of_any_job(preset: str) -> None:
     [
         ("two-site", {}, "did you mean 'two-sites'"),
         ("10mb", {}, "required: a bandwidth such as 100mbit"),
-        ("10mbit", {"name": "shared-memory"}, "emulated links use gloo"),
+        ("10mbit", {"name": "shared-memory"}, "emulated links choose their own"),
         ("10mbit", {"one_machine": False}, "several hosts"),
     ],
 )

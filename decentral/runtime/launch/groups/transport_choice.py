@@ -87,7 +87,7 @@ def read_emulated_links(
     at = (*transport.path, "emulate")
     if transport.name not in ("auto", "gloo"):
         raise ConfigError(
-            f"found transport: {transport.name}, but emulated links use gloo; omit the transport's name", at
+            f"found transport: {transport.name}, but emulated links choose their own; omit the transport's name", at
         )
     if not one_machine:
         raise ConfigError("found several hosts, but emulated links need the clock of one machine; remove `emulate`", at)

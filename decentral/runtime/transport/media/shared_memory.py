@@ -12,6 +12,7 @@ import errno
 import os
 import secrets
 import socket
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -42,6 +43,7 @@ from decentral.runtime.transport.media.memory_files import find_sharing_obstacle
 from decentral.runtime.transport.media.shared_slots import REMOVED, MappedSlot, OwnSlot
 
 _NOTIFICATION = Struct("<IIQ")  # slot, the reader's flag, bytes of the frame
+_LONGEST_NOTE = 16
 _EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
 _NOTIFICATION_SPACE = 1024  # the most that one notification takes of a socket's buffer; a send waits if that is full
 _FILE = Struct("i")
@@ -169,6 +171,11 @@ class SharedLink(Link):
     Args:
         connection: connected SEQPACKET Unix socket to the neighbor.
         frame_pool: this node's pool, whose frames the neighbor reads in place.
+
+    Attributes:
+        note: a few bytes that the notifications of all further frames carry to the neighbor.
+        notes: those that have arrived, oldest first. Whoever has the neighbor send notes takes them from here.
+        waits_actively: whether a wait with a deadline begins with `wait_actively`.
     """
 
     name = "shared memory"
@@ -176,6 +183,9 @@ class SharedLink(Link):
     def __init__(self, connection: socket.socket, frame_pool: SharedFramePool) -> None:
         self._connection = close_in_forks(connection)
         self.frame_pool = frame_pool
+        self.note = b""
+        self.notes: deque[bytes] = deque()
+        self.waits_actively = True
         self._reader = frame_pool.add_reader()
         # Another thread may close the link. The descriptor's number must not be reused under a call that has it.
         self._sending = Lock()
@@ -204,7 +214,7 @@ class SharedLink(Link):
                 if slot is None:
                     self._connection.send(_EMPTY_NOTIFICATION, flags)
                     return
-                notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
+                notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size) + self.note
                 if slot.number in self._shared_slots:
                     self._connection.send(notification, flags)
                 else:
@@ -295,7 +305,9 @@ class SharedLink(Link):
             raise BrokenLinkError(describe_socket_error(error)) from error
         if len(notification) < _NOTIFICATION.size:
             raise BrokenLinkError(CLOSED)
-        number, reader, size = _NOTIFICATION.unpack(notification)
+        number, reader, size = _NOTIFICATION.unpack_from(notification)
+        if note := notification[_NOTIFICATION.size :]:
+            self.notes.append(note)
         if not size:
             return None, reader
         if ancillary:  # a new slot; those that the neighbor has removed are unmapped now
@@ -313,12 +325,12 @@ class SharedLink(Link):
         """Return the next notification, and the ancillary data with its file descriptor, if one came with it."""
         while True:
             is_open = self._connection.fileno() >= 0  # a closed socket's descriptor may belong to another file by now
-            if deadline is not None and is_open and not wait_actively(self._has_notification):
+            if deadline is not None and is_open and not (self.waits_actively and wait_actively(self._has_notification)):
                 left_s = min(max(deadline - monotonic(), 1e-3), _LONGEST_POLL_S)
                 if not self._poll.poll(1e3 * left_s):
                     raise TimeoutError
             try:
-                return self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)[:2]
+                return self._connection.recvmsg(_NOTIFICATION.size + _LONGEST_NOTE, _FILE_SPACE)[:2]
             except ConnectionResetError:
                 continue  # raised once if the neighbor ended with unread notifications; those it sent are still there
 
