@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.interface.huge_pages import allocate_bytes, create_zeros
 
-LEAST_BYTES = 1 << 15
+LEAST_BYTES = 1 << 17
 """Bytes from which a pool reuses a vector; `torch.empty` is faster for smaller ones. A pinned pool reuses all sizes."""
 
 

@@ -7,6 +7,7 @@ with the numbers if there are any.
 
 from collections import deque
 from collections.abc import Iterator, Sequence
+from ctypes import string_at
 from enum import IntEnum
 from itertools import islice
 from struct import Struct
@@ -194,7 +195,8 @@ def _can_bundle(head: Head, other: Head) -> bool:
 
 def read_packets(payload: Payload) -> tuple[list[Packet], list[Head]]:
     """Return the packets of a message, and the requests that their heads carry. Handle the requests last."""
-    split_heads = [Head._make(fields).split() for fields in _HEAD.iter_unpack(payload[0].numpy().data)]
+    head_bytes = string_at(payload[0].data_ptr(), payload[0].nbytes)  # `numpy` is slow in a thread just woken
+    split_heads = [Head._make(fields).split() for fields in _HEAD.iter_unpack(head_bytes)]
     numbers: Sequence[Tensor | None]
     if len(payload) == 1:
         numbers = [None] * len(split_heads)

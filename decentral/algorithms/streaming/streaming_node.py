@@ -5,6 +5,7 @@ whichever thread holds the driver's lock, and so use the shadow, a copy in CPU m
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from ctypes import memset
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
@@ -186,7 +187,8 @@ class StreamingNode:
         memory = self.pool.allocate(FRAME_ROOM + nbytes + 7, torch.uint8)  # as `lend_frame` requires
         part = self.parts[request.fragment]
         # The last fragment may be shorter, and no message must show what its memory held before.
-        memory.numpy()[FRAME_ROOM + CODES[bits].count_bytes(part.stop - part.start) :] = 0
+        used = FRAME_ROOM + CODES[bits].count_bytes(part.stop - part.start)
+        memset(memory.data_ptr() + used, 0, memory.nbytes - used)
         packed = lend_frame(memory, nbytes)
         fused.encode(bits, packed, values, reference)
         return Numbers(bits, reference is not None, packed)

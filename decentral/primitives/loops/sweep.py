@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from itertools import pairwise
 from math import sqrt
+from threading import get_ident
 from typing import Any
 
 import numpy as np
@@ -124,8 +125,14 @@ def _run_tiles(
     steps: Any, factors: Any, addresses: Any, vectors: int, temporaries: int, size: int, first: int, stop: int
 ) -> float:
     """Take the elements from `first` to `stop` through all steps, and return the sum of the measured squares."""
-    kept = allocate_lines(temporaries * TILE, factors.dtype)
-    return float(_run_steps(steps, factors, addresses, vectors, create_tile(), kept, size, first, stop))
+    tiles, kept = _find_scratch(get_ident(), temporaries, factors.dtype)
+    return float(_run_steps(steps, factors, addresses, vectors, tiles, kept, size, first, stop))
+
+
+@lru_cache(maxsize=1 << 7)
+def _find_scratch(thread: int, temporaries: int, dtype: np.dtype[Any]) -> tuple[NDArray[Any], NDArray[Any]]:  # noqa: ARG001
+    """Return a thread's tile, and its memory for a tile of each temporary. No sweep reads what an earlier one left."""
+    return create_tile(), allocate_lines(temporaries * TILE, dtype)
 
 
 @jit

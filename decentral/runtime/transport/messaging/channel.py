@@ -101,6 +101,7 @@ class Channel:
         self.size = 0
         self.is_asynchronous = False
         self._receiver: Receiver | None = None
+        self._first_headers: dict[int, Header] = {}  # by signature, which fixes the sizes
         self._threads: list[Thread] = []
         self._is_closing = Event()
         self.update()
@@ -202,8 +203,7 @@ class Channel:
             if self._receiver.allows_gaps:
                 sequence = max(header.sequence, sequence)
             like = kinds.get(kind, ())
-            expected = self.build_header(header.round, sequence, kind, like)._replace(sender=connection.neighbor)
-            check_fields(header, expected)
+            check_fields(header, self.build_header(header.round, sequence, kind, like, connection.neighbor))
             if frame.numel() < header.frame_bytes:
                 raise FrameError(f"it is cut off after {frame.numel()} of {header.frame_bytes} bytes")
             payload = connection.views.get((frame.data_ptr(), kind)) or payload_views(frame, like)
@@ -222,9 +222,11 @@ class Channel:
         connection.next_sequence = sequence + 1
         return Delivery(connection, header, frame, payload)
 
-    def build_header(self, round: int, sequence: int, kind: int, payload: Payload) -> Header:
-        """Return the header for a payload that this node sends; `kind` is the signature to put into it."""
-        return Header.of(self.neighbors.run, round, sequence, kind, payload)
+    def build_header(self, round: int, sequence: int, kind: int, payload: Payload, sender: int | None = None) -> Header:
+        """Return the header for a payload of the signature `kind`, from a sender or by default from this node."""
+        if (first := self._first_headers.get(kind)) is None:
+            first = self._first_headers[kind] = Header.of(self.neighbors.run, 0, 0, kind, payload)
+        return Header(first.run, first.epoch, first.sender if sender is None else sender, round, sequence, *first[5:])
 
     def build_close_header(self, sequence: int, graceful: bool) -> Header:
         """Return the header of this node's close frame."""
