@@ -26,6 +26,8 @@ FACTOR = 1.5
 FAR_MOVES = (2, 3, 4)
 """Numbers of moves at once by which the learning rate is changed after no single move has helped."""
 BITS = (1, 2, 4, 8, 16)
+FACTOR_BITS = (0.1, 0.15, 0.25, 0.4, 0.6, 0.9)
+"""Those of a search that begins below one bit, where the code is another one."""
 _KINDS = {"torch.optim.SGD": "SGD", "torch.optim.Muon": "Muon", "decentral.optim.Muon": "Muon"}
 """Whose `outer_momentum: auto` is the first value of a search, by optimizer; others have Adam's. A script's optimizer
 is not known, so its search begins with `auto` itself, and `move` goes on from `OUTER_MOMENTUM`."""
@@ -114,8 +116,8 @@ def _is_repeated(settings: Settings, earlier: Settings) -> bool:
 def move(key: str, value: Any, direction: int) -> Any:
     """Return the next larger (`direction` 1) or smaller (-1) value of a setting; a rate may take several moves."""
     if key == "bits":
-        width = value if isinstance(value, int) else 4  # "auto" counts as 4
-        widths_beyond = [bits for bits in BITS if (bits - width) * direction > 0]
+        width = 4 if value == "auto" else value
+        widths_beyond = [bits for bits in (FACTOR_BITS if width < 1 else BITS) if (bits - width) * direction > 0]
         return min(widths_beyond, key=lambda bits: abs(bits - width), default=width)
     if key == "outer_momentum":
         momentum = OUTER_MOMENTUM if value == "auto" else value

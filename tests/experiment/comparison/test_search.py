@@ -51,6 +51,8 @@ def test_no_trial_is_spent_on_a_rate_that_differs_only_by_rounding() -> None:
         ("every", 1, 1, 2),
         ("every", 2, 1, 3),
         ("bits", "auto", 2, 8),
+        ("bits", 0.5, 0.4, 0.6),
+        ("bits", 0.9, 0.6, 0.9),
         ("bits", 1, 1, 2),
         ("bits", 2, 1, 4),
         ("bits", 16, 8, 16),
