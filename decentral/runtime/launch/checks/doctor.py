@@ -6,6 +6,7 @@ import shutil
 import socket
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -71,23 +72,25 @@ def examine() -> Iterator[Finding]:
     """Yield all findings in the order of the report, each as soon as it is known; some take seconds."""
     version = platform.python_version()
     yield Finding("python", "ok", f"{version} at {sys.executable}", required=True, facts={"version": version})
-    torch = run_probe("torch")
-    yield torch_finding(torch)
-    if torch.facts.get("gpus"):
-        yield triton_finding(run_probe("triton"))
-    yield finding("gloo", run_probe("gloo"), lambda _: "two ranks sum a vector over loopback", required=True)
-    yield finding(
-        "numba",
-        run_probe("numba"),
-        lambda facts: f"{facts['version']}, a kernel compiled in {facts['compile_s']:.1f} s",
-        required=True,
-    )
-    mpi = run_probe("mpi", 30)
-    yield mpi_finding(mpi)
-    yield from mpi_findings(mpi)
+    with ThreadPoolExecutor(count_cores()) as pool:  # each probe's process spends seconds on imports
+        probes = {name: pool.submit(run_probe, name) for name in ("torch", "gloo", "numba", "tls")}
+        torch = probes["torch"].result()
+        yield torch_finding(torch)
+        if torch.facts.get("gpus"):
+            yield triton_finding(run_probe("triton"))
+        yield finding("gloo", probes["gloo"].result(), lambda _: "two ranks sum a vector over loopback", required=True)
+        yield finding(
+            "numba",
+            probes["numba"].result(),
+            lambda facts: f"{facts['version']}, a kernel compiled in {facts['compile_s']:.1f} s",
+            required=True,
+        )
+        mpi = run_probe("mpi", 30)
+        yield mpi_finding(mpi)
+        yield from mpi_findings(mpi)
     yield launcher_finding()
     yield secret_finding()
-    yield tls_finding(run_probe("tls"))
+    yield tls_finding(probes["tls"].result())
     yield shared_memory_finding()
     yield lab_finding()
     yield from hardware_findings()
