@@ -150,6 +150,9 @@ class Clock(LinkSettings):
     """All-reduce algorithm of centralized methods and of the final average. ring: as in gloo. fastest: the best of a
     ring, recursive halving, and sending over all links at once, with the slowest node as a leaf if that is faster. If
     `network` is a graph, the all-reduce uses spanning trees."""
+    buckets: int = Field(20, ge=1)
+    """Equal buckets in which centralized methods send during the backward pass. The default is as for 124 M parameters;
+    a model that fits into one bucket has 1 on real processes."""
     real_size: RealSize | None = None
     """A larger model, whose CPU time and memory limits apply to asynchronous streams."""
     loss: float = Field(0.0, ge=0, le=0.9)

@@ -87,6 +87,7 @@ def build_virtual_time(
         node_bytes_s=line_bit_s / 8,
         lines={node: (SimulatedLine(rate), SimulatedLine(rate)) for node, rate in enumerate(lines_bytes_s)},
         fastest_all_reduce=section.all_reduce == "fastest",
+        buckets=section.buckets,
         log=log,
         recorded=_read_replay_log(section, nodes, folder),
         real_parameters=None if real is None else round(real.parameters),

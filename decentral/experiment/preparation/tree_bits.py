@@ -9,7 +9,7 @@ from decentral.compression.trees.matrix import Matrix
 from decentral.config import Experiment
 from decentral.experiment.preparation.simulator_setup import build_virtual_time
 from decentral.interface.peer import Layout
-from decentral.runtime.simulator.buckets import BACKWARD_SHARE, BUCKETS
+from decentral.runtime.simulator.buckets import BACKWARD_SHARE
 
 
 def choose_simulated_bits(method: TreeAllReduce, experiment: Experiment, layout: Layout) -> TreeAllReduce:
@@ -24,13 +24,13 @@ def choose_simulated_bits(method: TreeAllReduce, experiment: Experiment, layout:
     sizes = {bits: bit_choice.count_message_bytes(matrices, bits) for bits in CANDIDATES}
     latency_s = time.tree_sum_s(packing, len(packing.weights))
     byte_s = max(time.tree_sum_s(packing, sizes[FIRST_BITS]) - latency_s, 0.0) / sizes[FIRST_BITS]
-    links = TreeLinks(latency_s, byte_s, overlap=BUCKETS)
+    links = TreeLinks(latency_s, byte_s, overlap=time.buckets)
     gradient_s = max(*time.gradient_s, 1e-9)
-    leads_s = [gradient_s * BACKWARD_SHARE * later / BUCKETS for later in reversed(range(BUCKETS))]
+    leads_s = [gradient_s * BACKWARD_SHARE * later / time.buckets for later in reversed(range(time.buckets))]
     compute_s = method.every * gradient_s
     steps_s = {}
     for bits, nbytes in sizes.items():
-        messages = [Message(lead_s, nbytes / BUCKETS) for lead_s in leads_s]
+        messages = [Message(lead_s, nbytes / time.buckets) for lead_s in leads_s]
         steps_s[bits] = compute_s + bit_choice.predict_delay_s(messages, links, bit_choice.count_exchanges(bits))
     model_s = 4 * sum(matrix.size for matrix in matrices) * links.compute_uplink_byte_s(packing)
     return replace(method, simulated_choice=(bit_choice.choose_bits(steps_s), model_s / compute_s))

@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 BACKWARD_SHARE = 2 / 3
 """The share of a gradient's time: a backward pass does twice the arithmetic of a forward pass."""
-BUCKETS = 20
-"""As DDP has for 124 M parameters. The number is fixed, since a small simulated model stands in for a large one."""
 
 
 class BucketTimes(NamedTuple):
@@ -21,9 +19,9 @@ class BucketTimes(NamedTuple):
     last_s: float
 
 
-def fill_buckets(began_s: float, ended_s: float) -> BucketTimes:
+def fill_buckets(began_s: float, ended_s: float, buckets: int) -> BucketTimes:
     """Return the times of the buckets of a gradient, from those of its computation."""
-    return BucketTimes(ended_s - (ended_s - began_s) * BACKWARD_SHARE * (1 - 1 / BUCKETS), ended_s)
+    return BucketTimes(ended_s - (ended_s - began_s) * BACKWARD_SHARE * (1 - 1 / buckets), ended_s)
 
 
 def reduce_buckets(members: Sequence[BucketTimes], whole_s: float, bucket_s: float) -> BucketTimes:

@@ -63,6 +63,7 @@ class VirtualTime:
         lines: each node's outgoing and incoming line, in place of `node_bytes_s`. A message occupies a line only for
             its bytes at the line's rate, so a message on a slow link holds up no others.
         fastest_all_reduce: whether an all-reduce uses the fastest of several algorithms, and not always a ring.
+        buckets: in which an all-reduce of gradients is sent during the backward pass.
         log: receives the times of all gradients and messages.
         recorded: log of an earlier run, whose times replace all of the above.
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
@@ -82,6 +83,7 @@ class VirtualTime:
     loss_generator: Callable[[int, int], Generator] | None = None
     node_bytes_s: float = inf
     fastest_all_reduce: bool = False
+    buckets: int = 20
     log: EventLog | None = None
     recorded: RecordedRun | None = None
     work: Mapping[int, Callable[[Computation[Any]], int]] = field(default_factory=dict)

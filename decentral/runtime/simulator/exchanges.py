@@ -33,7 +33,7 @@ from decentral.interface.peer import (
 from decentral.interface.tree_hops import TreeHops
 from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step, resolve_members
 from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId, LockstepDriver
-from decentral.runtime.simulator.buckets import BUCKETS, BucketTimes, fill_buckets, reduce_buckets
+from decentral.runtime.simulator.buckets import BucketTimes, fill_buckets, reduce_buckets
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.transport.frames import count_frame_bytes
 
@@ -85,7 +85,7 @@ class ExchangeSimulator(LockstepDriver):
                 answer = await effect
                 began_s = now_s[node]
                 now_s[node] = self._time.finite_gradient_end_s(node, began_s, effect)
-                self._buckets[node] = fill_buckets(began_s, now_s[node])
+                self._buckets[node] = fill_buckets(began_s, now_s[node], self._time.buckets)
             case Exchange() | Mix():
                 exchange_id = self._time_departures(node, effect.messages)
                 answer = await effect
@@ -104,7 +104,7 @@ class ExchangeSimulator(LockstepDriver):
                 if collective.seconds is None:
                     began_s = max(times.first_s for times in collective.joined)
                     collective.seconds = self._time.run_all_reduce(members, effect.x.nbytes, began_s)
-                bucket_s = self._time.all_reduce_s(members, effect.x.nbytes // BUCKETS)
+                bucket_s = self._time.all_reduce_s(members, effect.x.nbytes // self._time.buckets)
                 self._buckets[node] = reduce_buckets(collective.joined, collective.seconds, bucket_s)
                 now_s[node] = self._buckets[node].last_s
             case TreeHops(packing=packing, sizes=sizes):
@@ -112,7 +112,9 @@ class ExchangeSimulator(LockstepDriver):
                 await effect
                 answer = None
                 whole_s = sum(self._time.tree_sum_s(packing, nbytes) for nbytes in sizes if nbytes)
-                bucket_s = sum(self._time.tree_sum_s(packing, nbytes // BUCKETS) for nbytes in sizes if nbytes)
+                bucket_s = sum(
+                    self._time.tree_sum_s(packing, nbytes // self._time.buckets) for nbytes in sizes if nbytes
+                )
                 now_s[node] = reduce_buckets(joined, whole_s, bucket_s).last_s
             case Gather():
                 joined = self._join_collective(node, self.hosted_nodes).joined

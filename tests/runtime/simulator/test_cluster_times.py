@@ -19,9 +19,9 @@ from tests.algorithms.contract.runs import sgd
 DIGITS = {"nodes": 4, "rounds": 24, "data": "digits", "model": "linear", "topology": "complete", "diagnostics": []}
 
 
-def time_step(name: str, options: dict[str, Any], link: SimulatedLink) -> float:
+def time_step(name: str, options: dict[str, Any], link: SimulatedLink, buckets: int = 20) -> float:
     """Return the seconds of a step of two nodes, whose gradients of 20 by 20 numbers take 1 and 3 s."""
-    time = VirtualTime([1.0, 3.0], lambda i, j: link)
+    time = VirtualTime([1.0, 3.0], lambda i, j: link, buckets=buckets)
     driver = ExchangeSimulator([lambda x: LossAndGradient(x[0], x.clone())] * 2, time)
     method = ALGORITHMS[name](local=sgd(0.1), **options)
     peers = [Peer(node, 2, graph("path-2").row, (Block("", (20, 20), 0),)) for node in range(2)]
@@ -51,6 +51,7 @@ def test_gradients_take_as_long_as_a_queue_of_buckets(
             free_s = max(free_s, filled_s) + sum(sums_bytes) / 20 / bytes_s
         assert time_step(name, options, SimulatedLink(0.0, bytes_s)) == pytest.approx(free_s)
     assert time_step(name, options, SimulatedLink(0.25)) == pytest.approx(gradients_s + 0.5 * len(sums_bytes))
+    assert time_step(name, options, SimulatedLink(0.0, 500), 1) == pytest.approx(gradients_s + sum(sums_bytes) / 500)
 
 
 def test_a_prediction_keeps_the_options_of_ddp() -> None:
