@@ -9,11 +9,9 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 .PHONY: test-gpu test-gpu-stand-in docs lint bench clean
 
 run: $(VENV)/compiled
-	@echo "Six processes train on two sites, joined by one emulated link that takes 60"
-	@echo "steps to send the model. Each of nine methods trains for 13 s, at one seed."
-	@echo "The table shows what was measured. To name a winner takes six seeds, and two cores"
-	@echo "for each process or virtual time (docs/results/two-sites.md has the result):"
-	@echo "  $(BIN)/decentral speedup two_sites --simulated -s 'seeds=[0,1,2,3,4,5]'"
+	@echo "Six nodes train on two sites, joined by one emulated link that takes 60 steps"
+	@echo "to send the model. Each of ten methods trains for 9 s on real processes, and"
+	@echo "then at six seeds in virtual time. The second table compares the two."
 	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled
@@ -137,7 +135,7 @@ $(VENV)/compiled: $(VENV)/installed-to-run
 	$(BIN)/python -c 'import torch; from decentral.primitives.weighted_sum import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
 	$(BIN)/python -c 'from decentral.primitives.warm_up import load_tree_loops; load_tree_loops()' & \
 	$(BIN)/python -c 'import torch; from decentral.primitives.warm_up import load_sweep_loop; load_sweep_loop(torch.float32)' & \
-	$(BIN)/decentral speedup two_sites --simulated --out $@.run -s limit=false -s budget_s=0.2 > $@.log 2>&1 \
+	$(BIN)/decentral speedup two_sites --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.3 > $@.log 2>&1 \
 		|| { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@
 

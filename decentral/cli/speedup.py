@@ -88,7 +88,7 @@ def speedup(
         file, overrides, out=out, tune=tune, nproc=nproc, lab=lab, traced_rounds=traced, continues=continues
     )
     if folder is not None:
-        if predict:
+        if predict and not predicted.experiment.simulates_seeds:
             _predict(file, predicted, overrides, folder)
         report_comparison(folder, json)
         if traced and not json:
@@ -109,10 +109,8 @@ def _choose_folder(out: Path | None, resume: Path | None, continues: bool) -> Pa
 def _check_predict(loaded: "LoadedExperiment", tune: bool) -> None:
     from decentral.experiment.prediction.comparison import check_predictable
 
-    if tune:
-        raise ConfigError("--predict with --tune, which would choose new learning rates; tune first, then set them")
     with loaded.document.locate_errors():
-        check_predictable(loaded.experiment)
+        check_predictable(loaded.experiment, tunes=tune)
 
 
 def _predict(file: Path, loaded: "LoadedExperiment", overrides: list[str], folder: Path) -> None:
@@ -141,16 +139,16 @@ def _refuse_when_simulated(options: dict[str, object]) -> None:
 def report_comparison(folder: Path, json: bool, plots: Sequence[str] = ()) -> None:
     """Write the report of a finished comparison, and print its table or document."""
     from decentral.experiment.report.headline import build_verdict
-    from decentral.experiment.report.page import write_report
     from decentral.experiment.report.terminal_table import (
         build_comparison_table,
         build_predicted_table,
         build_table_of_sites,
     )
+    from decentral.experiment.report.updating import update_report
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.reading import read_comparison
 
-    page = write_report(folder, plots)
+    page = update_report(folder, plots)
     comparison = read_comparison(folder / COMPARISON_FILE)
     verdict = build_verdict(comparison)
     if json:

@@ -201,6 +201,9 @@ class Experiment(Section):
     """Rule that grows the batch size from `batch_size`."""
     seeds: list[Annotated[int, Field(ge=0, lt=2**31)]] = Field([0], min_length=1)
     """Seeds of `speedup`, one run each; `train` and `simulate` use the first."""
+    real_seeds: int | None = Field(None, ge=1)
+    """Number of `seeds` that `speedup` runs on real processes; by default all. With fewer, it simulates all seeds with
+    `clock`, and their verdict holds if each real run got the predicted steps per second, within a tenth."""
     evaluate_every: int = Field(10, ge=1)
     """Rounds between evaluations on the test set, which do not count as training time. Asynchronous methods count the
     mean steps per node."""
@@ -312,6 +315,11 @@ class Experiment(Section):
     def folder(self) -> Path:
         """Folder in which relative paths start."""
         return self._folder
+
+    @property
+    def simulates_seeds(self) -> bool:
+        """Whether `speedup` on real processes runs only some of the seeds there, and simulates all."""
+        return self.real_seeds is not None and self.real_seeds < len(self.seeds)
 
     def as_predating_checks(self) -> Self:
         sections = {key: getattr(self, key) for key in ("data", "optimizer", "topology", "clock")}

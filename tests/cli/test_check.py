@@ -70,12 +70,13 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         "decentral: no paper describes ad-psgd with compression=bf16 and every=2, so no proof covers it",
     ]
     costs["two_sites"] = [
-        "decentral: ./two_sites.csv: bandwidth 1 to 100 Mbit/s, from `bandwidth`; latency 0 to 10 ms, from `latency`",
+        "decentral: ./two_sites.csv: bandwidth 0.333 to 33 Mbit/s, from `bandwidth`; latency 0 to 30 ms, from "
+        "`latency`",
         "decentral: no paper describes choco with overlap=3, so no proof covers it",
         "decentral: qg-dsgdm updates the weights by its own rule; from your SGD it takes momentum=0.5, nesterov=False",
-        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48 and overlap=32, so no proof covers "
+        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=32 and overlap=32, so no proof covers "
         "it",
-        "decentral: no paper describes sa-srrw with compression=bf16 and every=60, so no proof covers it",
+        "decentral: no paper describes sa-srrw with compression=bf16 and every=18, so no proof covers it",
     ]
     costs["scaling"] = costs["five_families"][:1]
     costs["paper_momentum_small"] = [

@@ -138,7 +138,7 @@ def test_a_prediction_needs_a_clock_and_rates_that_are_chosen(decentral: Command
     tuned = ("--tune", "-s", "tune={lr: [0.1, 0.2]}", "-s", "clock={gradient_s: 0.1}")
     result = decentral("speedup", str(small), "--nproc", "4", "--predict", *tuned)
     assert result.code == 2
-    assert result.line.startswith("--predict with --tune")
+    assert result.line.startswith("found --tune with --predict")
 
 
 def test_a_users_graph_outside_the_repository(decentral: Command, small: Path) -> None:

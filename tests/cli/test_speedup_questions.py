@@ -276,7 +276,7 @@ def test_real_processes_search_end_a_hopeless_trial_and_resume(decentral: Comman
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_two_sites_prints_a_bar_one_table_and_a_short_verdict(tmp_path: Path) -> None:
+def test_two_sites_prints_a_bar_two_tables_and_a_short_verdict(tmp_path: Path) -> None:
     """This is `make run`, with shorter runs. Resumed, its bar counts only the run that is missing."""
     command = [
         sys.executable,
@@ -286,22 +286,28 @@ def test_two_sites_prints_a_bar_one_table_and_a_short_verdict(tmp_path: Path) ->
         "two_sites",
         "-s",
         "budget_s=1",
+        "-s",
+        "seeds=[0, 1]",
         "--out",
         "a",
         "--continue",
     ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert re.findall(r"run (\d) of 9", done.stderr) == [*"123456789"]
+    assert re.findall(r"run (\d+) of 10", done.stderr) == [*map(str, range(1, 11))]
     assert done.stderr.count("two_sites.csv") == 1
     assert "no paper" not in done.stderr
-    assert done.stdout.count("\nMethod") == 1
+    assert done.stdout.count("\nMethod") == 2
     *verdict, report = done.stdout.rpartition("\n\n")[2].splitlines()
     assert len(verdict) <= 4
     assert verdict[0].startswith("No difference shown in time to the same loss.")
     assert report == "report: a/report.html"
     comparison = read_comparison(tmp_path / "a" / "comparison.json")
     bridge_s = 32 * comparison.parameters / comparison.links.rate_bit_s[0]
-    assert 30 <= bridge_s / 0.02 <= 100
-    (tmp_path / "a" / comparison.methods[1].per_seed[0].folder / "result.json").unlink()
+    assert 30 <= bridge_s / 0.06 <= 100
+    assert (comparison.clock, comparison.seeds) == ("virtual", [0, 1])
+    gossip = comparison.methods[1]
+    (real,) = gossip.real_runs
+    assert real.final_test_loss == pytest.approx(gossip.per_seed[0].final_test_loss, rel=1e-3)
+    (tmp_path / "a" / real.folder / "result.json").unlink()
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert re.findall(r"run \d of \d", done.stderr) == ["run 1 of 1"]

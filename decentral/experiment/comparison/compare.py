@@ -104,6 +104,7 @@ def compare_on_ranks(
     trace_rounds: int | None = None,
     log: LogCallback = None,
     tuning: bool = False,
+    simulates_pilots: bool = False,
 ) -> Comparison:
     """Run every method at every seed, as one of the ranks; rank 0 writes the comparison into the folder.
 
@@ -115,6 +116,7 @@ def compare_on_ranks(
         trace_rounds: rounds to keep of each run's timeline; None for no timelines.
         log: called with one line for each consensus step that a method uses.
         tuning: whether each method's settings are first chosen by the experiment's `tune:`.
+        simulates_pilots: whether a method gets the rounds that fit into `budget_s` in virtual time.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -135,10 +137,17 @@ def compare_on_ranks(
     def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
         return partial(run, prepared, tracing=TraceSettings(run_folder, trace_rounds) if trace_rounds else None)
 
+    def simulate_pilot(prepared: PreparedRun, observe: EvaluationCallback) -> None:
+        if prepared.method.algorithm.needs_real_processes:
+            run(prepared, observe)
+        elif world.speaks_for_job:
+            simulate(prepared, observe)
+
     consensus_steps = load_consensus_steps(folder, world, log)
     chosen = TunedMethods(resolve_methods(experiment))
     data = load_own_site(experiment, world)
-    budget = Budget(run, world.job.broadcast_text)
+    is_steady = simulates_pilots and experiment.clock is not None and experiment.clock.is_steady
+    budget = Budget(simulate_pilot if simulates_pilots else run, world.job.broadcast_text, is_steady)
     meet = partial(world.job.meet, call="the start of a run of a comparison", patience_s=inf)
     finished = FinishedRuns(folder, repr(read_network()), world.speaks_for_job, world.job.broadcast_text, meet)
     if tuning:

@@ -26,6 +26,7 @@ _IGNORED_KEYS = {
     "name",
     "label",
     "seeds",
+    "real_seeds",
     "algorithm",
     "topology",
     "optimizer",

@@ -1,4 +1,4 @@
-"""Predict a comparison of real processes in virtual time, and add the results to the measured ones."""
+"""Repeats a comparison of real processes in virtual time, and joins the two: either may be the one that is reported."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -13,14 +13,21 @@ from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.preparation.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.preparation.graph_baselines import choose_baselines
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 
 PREDICTION_FOLDER = "predicted"  # subfolder of a measured comparison that holds the simulated comparison
+REAL_FOLDER = "real"  # subfolder of a simulated comparison that holds its `real_seeds`
 
 
-def check_predictable(experiment: Experiment) -> None:
-    """Raise ConfigError if the experiment has no `clock:` section."""
+def check_predictable(experiment: Experiment, *, tunes: bool = False) -> None:
+    """Raise ConfigError if the experiment has no `clock:` section, or its real runs are to choose other settings."""
+    if tunes:
+        raise ConfigError(
+            "found --tune with --predict or `real_seeds`, whose simulation would not get the tuned settings; tune "
+            "first, as with --simulated, and then set them"
+        )
     if experiment.clock is None:
         raise ConfigError(
             "found no clock: section, from which times are predicted; give clock.gradient_s, and latency_s and "
@@ -40,15 +47,39 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
     """
     check_predictable(experiment)
     measured = read_comparison(folder / COMPARISON_FILE)
-    experiment = _apply_network(choose_baselines(experiment, simulated=False), measured)
     prediction_folder = folder / PREDICTION_FOLDER
     prediction_folder.mkdir(exist_ok=True)
     write_consensus_steps(load_consensus_steps(folder), prediction_folder)
+    simulated = _simulate(experiment, measured, prediction_folder, command, progress)
+    return _write(folder, measured.model_copy(update={"predicted": simulated.methods}))
+
+
+def simulate_all_seeds(experiment: Experiment, folder: Path, progress: Progress) -> Comparison:
+    """Make the folder's comparison, in virtual time as `predict_comparison` does, with the runs of `REAL_FOLDER`."""
+    measured = read_comparison(folder / REAL_FOLDER / COMPARISON_FILE)
+    simulated = _simulate(experiment, measured, folder, measured.command, progress)
+    methods = [
+        method.model_copy(update={"real_runs": tuple(map(_move_down, real.per_seed))})
+        for method, real in zip(simulated.methods, measured.methods, strict=True)
+    ]
+    return _write(folder, simulated.model_copy(update={"methods": methods}))
+
+
+def _move_down(run: SeedResult) -> SeedResult:
+    return run.model_copy(update={"folder": f"{REAL_FOLDER}/{run.folder}"})
+
+
+def _simulate(
+    experiment: Experiment, measured: Comparison, folder: Path, command: str, progress: Progress
+) -> Comparison:
+    experiment = _apply_network(choose_baselines(experiment, simulated=False), measured)
     candidates = [_replace_ddp(method) for method in resolve_methods(experiment)]
-    simulated = compare_simulated(experiment, prediction_folder, command, progress, candidates=candidates)
-    document = measured.model_copy(update={"predicted": simulated.methods})
-    write_json(folder / COMPARISON_FILE, document.model_dump(mode="json"))
-    return document
+    return compare_simulated(experiment, folder, command, progress, candidates=candidates)
+
+
+def _write(folder: Path, comparison: Comparison) -> Comparison:
+    write_json(folder / COMPARISON_FILE, comparison.model_dump(mode="json"))
+    return comparison
 
 
 def _apply_network(experiment: Experiment, measured: Comparison) -> Experiment:

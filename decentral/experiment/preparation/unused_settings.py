@@ -71,7 +71,7 @@ def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
         yield "stragglers have no effect in simulated runs without `clock:`, which do not model time"
     if simulated and transport.emulate is not None and not (experiment.clock and experiment.clock.network):
         yield "transport.emulate has no effect in simulated runs; `clock:` defines their links"
-    if not simulated and experiment.vectorize:
+    if not simulated and experiment.vectorize and not experiment.simulates_seeds:
         yield "vectorize has no effect on real processes, which compute one node each; it is for the simulator"
     if experiment.precision == "tf32" and experiment.device == "cpu":
         yield "precision: tf32 has no effect on the CPU; use bf16, or set device: cuda"

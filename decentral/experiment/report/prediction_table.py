@@ -1,5 +1,6 @@
 """The table of predicted beside measured values of a comparison, one row per method."""
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -9,15 +10,19 @@ from decentral.experiment.report.quantities import (
     QuantityFormat,
     format_name,
     format_value,
+    in_loss,
     in_rate,
     in_seconds,
 )
 from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult, SeedResult
+from decentral.experiment.results.summary import compute_medians
 
 CAPTION = (
     "Predictions are in virtual time, use only the experiment's clock section, and model DDP as all-reduce. "
-    "Measurements are in wall time. Steps/s are for the median node; errors are predicted / measured - 1."
+    "Measurements are in wall time, at the same seeds. Steps/s are for the median node; errors are predicted / "
+    "measured - 1."
 )
 
 
@@ -41,8 +46,8 @@ class MethodPrediction(NamedTuple):
     name: str
     throughput: PredictedValue
     """Steps per second of the median node."""
-    duration: PredictedValue
-    """Seconds to the target, or of the whole run if there is no target."""
+    outcome: PredictedValue
+    """Seconds to the target. Without a target, the final test loss under a budget, and else the run's seconds."""
 
 
 @dataclass(frozen=True)
@@ -56,32 +61,48 @@ class PredictionTable:
 
 def compare_predictions(comparison: Comparison) -> list[MethodPrediction]:
     """Pair the predicted with the measured values of each method that has both, in the order of the results table."""
-    key = "seconds" if comparison.target is None else "seconds_to_target"
-    predictions = {method.name: method for method in comparison.predicted or ()}
+    key, _, _ = _choose_outcome(comparison)
     pairs = []
-    for measured in sort_methods(comparison):
-        predicted = predictions.get(measured.name)
-        if predicted is None:
-            continue
+    for predicted, measured in _pair_methods(comparison):
         throughput = PredictedValue(predicted.steps_per_second, measured.steps_per_second)
         missing_texts = describe_missing(predicted, key), describe_missing(measured, key)
-        duration = PredictedValue(getattr(predicted, key), getattr(measured, key), missing_texts)
-        pairs.append(MethodPrediction(format_name(measured.name), throughput, duration))
+        outcome = PredictedValue(getattr(predicted, key), getattr(measured, key), missing_texts)
+        pairs.append(MethodPrediction(format_name(measured.name), throughput, outcome))
     return pairs
+
+
+def _pair_methods(comparison: Comparison) -> Iterator[tuple[MethodResult, MethodResult]]:
+    """Yield each method in virtual time and on real processes, at the same seeds."""
+
+    def select(method: MethodResult, runs: Sequence[SeedResult]) -> MethodResult:
+        return method.model_copy(update={"per_seed": [*runs], **compute_medians(runs, comparison.metric)})
+
+    predictions = {method.name: method for method in comparison.predicted or ()}
+    for method in sort_methods(comparison):
+        if method.real_runs:
+            yield select(method, method.per_seed[: len(method.real_runs)]), select(method, method.real_runs)
+        elif method.name in predictions:
+            yield predictions[method.name], method
+
+
+def _choose_outcome(comparison: Comparison) -> tuple[str, str, QuantityFormat]:
+    """Return the field of a method that shows how far it got, with its title and format."""
+    if comparison.target is not None:
+        return "seconds_to_target", "Seconds to target", in_seconds
+    return (
+        ("final_test_loss", "Test loss", in_loss) if comparison.budget_s else ("seconds", "Total seconds", in_seconds)
+    )
 
 
 def build_prediction_table(comparison: Comparison) -> PredictionTable | None:
     """Build the table in the order of the results table; return None if nothing was predicted."""
-    if comparison.predicted is None:
-        return None
-    seconds = "total seconds" if comparison.target is None else "seconds to target"
-    kinds = ["predicted", "measured", "error"]
-    titles = [f"Steps/s, {kind}" for kind in kinds] + [f"{seconds.capitalize()}, {kind}" for kind in kinds]
+    _, title, quantity = _choose_outcome(comparison)
+    titles = [f"{value}, {kind}" for value in ("Steps/s", title) for kind in ("predicted", "measured", "error")]
     rows = [
-        (name, [*_format_cells(throughput, in_rate), *_format_cells(duration, in_seconds)])
-        for name, throughput, duration in compare_predictions(comparison)
+        (name, [*_format_cells(throughput, in_rate), *_format_cells(outcome, quantity)])
+        for name, throughput, outcome in compare_predictions(comparison)
     ]
-    return PredictionTable(CAPTION, titles, rows)
+    return PredictionTable(CAPTION, titles, rows) if rows else None
 
 
 def _format_cells(value: PredictedValue, quantity: QuantityFormat) -> list[str]:

@@ -214,6 +214,8 @@ class MethodResult(Document):
     spread: dict[str, Spread]
     """Minimum, median and maximum over the seeds, by the name of each field that is a median."""
     per_seed: list[SeedResult]
+    real_runs: tuple[SeedResult, ...] = ()
+    """With `real_seeds`: the first runs of `per_seed` on real processes, which check their virtual time."""
     run_kind: Literal["seed", "repetition"] = "seed"
     """What tells the runs apart: a script has its own seeds, and is repeated."""
     pace: ThroughputSpread | None = None

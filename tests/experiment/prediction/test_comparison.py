@@ -8,7 +8,13 @@ import pytest
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.comparison.compare import compare_simulated
-from decentral.experiment.prediction.comparison import check_predictable, predict_comparison
+from decentral.experiment.prediction.comparison import (
+    REAL_FOLDER,
+    check_predictable,
+    predict_comparison,
+    simulate_all_seeds,
+)
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions
 from decentral.experiment.results.comparison import Comparison
@@ -63,6 +69,27 @@ def test_ddp_is_predicted_as_all_reduce(found: Comparison) -> None:
     ddp = found.predicted[2]
     assert ddp.algorithm == "allreduce"
     assert ddp.steps_per_second == pytest.approx(2.0, rel=0.2), "as fast as the slowest"
+
+
+@pytest.mark.parametrize(("real_s", "is_doubted"), [(0.105, False), (0.125, True)])
+def test_a_verdict_from_virtual_time_holds_only_if_the_real_runs_got_their_steps(
+    real_s: float, is_doubted: bool, tmp_path: Path
+) -> None:
+    """A simulation with another clock stands in for the real run."""
+    clock = {"gradient_s": 0.1, "latency_s": 0, "rate_bit_s": None}
+    methods = {"algorithm": "dsgd", "compare": [], "baselines": [{"algorithm": "allreduce", "nodes": 1}]}
+    prepared(tmp_path, DIGITS, methods | {"clock": clock, "rounds": 2, "diagnostics": [], "seeds": [3, 4]})
+    path = tmp_path / "experiment.yaml"
+    real = load_experiment(path, ["seeds=[3]", f"clock.gradient_s={real_s}"]).experiment
+    compare_simulated(real, tmp_path / "run" / REAL_FOLDER, "a command", lambda *_: None)
+    simulate_all_seeds(load_experiment(path).experiment, tmp_path / "run", lambda *_: None)
+    found = read_comparison(tmp_path / "run" / "comparison.json")
+    assert found.seeds == [3, 4]
+    (run,) = found.methods[0].real_runs
+    assert (tmp_path / "run" / run.folder / "metrics.jsonl").exists()
+    assert [pace.error for _, pace, _ in compare_predictions(found)] == pytest.approx([real_s / 0.1 - 1] * 2)
+    answer = build_verdict(found).answer
+    assert ("predicted steps" in answer, "got 80% of" in answer) == (is_doubted, is_doubted)
 
 
 @pytest.mark.long
