@@ -1,6 +1,7 @@
 """Emulated links: the networks that can be named, the times that are booked, and runs on real processes."""
 
 import json
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -18,11 +19,11 @@ from decentral.config.networks import PRESETS, LinkTable
 from decentral.errors import ConfigError
 from decentral.experiment.loops.asynchronous_evaluation import AsynchronousEvaluation
 from decentral.runtime.emulation import graph_pacer, paced_links
-from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
+from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, PacedLink, Pacer
 from decentral.runtime.launch.groups import process_groups
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
 from decentral.runtime.launch.rendezvous import pacers
-from decentral.runtime.transport.media.shared_memory import memory_domain
+from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink, memory_domain
 from tests.support.combinations import for_each, for_each_row
 from tests.support.mpirun import mpirun
 
@@ -95,6 +96,25 @@ def test_emulated_collectives_do_not_wait_for_gloo(monkeypatch: pytest.MonkeyPat
 
     with ThreadPoolExecutor(2) as pool:
         assert [*pool.map(sum_ranks, range(2))] == [3, 3]
+
+
+@pytest.mark.skipif(memory_domain() is None, reason="needs shared memory")
+def test_each_frame_in_shared_memory_has_its_own_stamp_in_any_order_of_waits() -> None:
+    ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    pool = SharedFramePool("test")
+    ranks = [Mock(**{"reserve_arrival.return_value": 0.0}) for _ in ends]
+    ranks[0].reserve_departure = lambda _, nbytes: (0.0, nbytes / 8)
+    sender, receiver = (PacedLink(SharedLink(end, pool), 0, pacer) for end, pacer in zip(ends, ranks, strict=True))
+    sizes = [300, 0, 100, 200]
+    finishes = []
+    for size in sizes:
+        sender.start_exchange(pool.acquire(size) if size else None, 0, True)
+        finishes.append(receiver.start_exchange(None, size, True))
+    for index in (2, 3, 0):
+        assert len(finishes[index](5)) == sizes[index]
+        ranks[1].reserve_arrival.assert_called_with(sizes[index], sizes[index] / 8)
+    for each in (sender, receiver, pool):
+        each.close()
 
 
 def test_statistics_of_an_evaluation_are_not_delayed() -> None:
