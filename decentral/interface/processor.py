@@ -1,7 +1,11 @@
 """What a method that responds to messages knows of the processor that does this work, and predicts of its pace."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
+
+import torch
+from torch import Tensor
 
 FULL_LOAD = 0.85
 """Share of the time at work from which on a responder is taken to limit its messages."""
@@ -18,6 +22,8 @@ class Processor:
         owed_s: seconds of a core that the responder's work would take at that size. The responder adds to it, and the
             simulator lets that time pass.
         load: share of the recent time in which the responder was at work.
+        allocate_message: given a neighbor and a kind of message, returns memory like that payload's first tensor. The
+            node's next `Send` takes it without a copy, if it goes there; it must not be used after that.
     """
 
     is_concurrent: bool = False
@@ -25,6 +31,7 @@ class Processor:
     real_parameters: int | None = None
     owed_s: float = 0.0
     load: float = 0.0
+    allocate_message: Callable[[int, tuple[Tensor, ...]], Tensor] = lambda _, like: torch.empty_like(like[0])
 
     def record_load(self, worked_s: float, elapsed_s: float) -> None:
         """Record for how long the responder was at work in a further period, which is a step or longer."""

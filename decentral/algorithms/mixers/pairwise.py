@@ -30,12 +30,13 @@ class PairState(Arrivals):
     offered: Tensor  # (d,) x~, as sent with the last request
     asked: int  # the neighbor j whose reply is missing, or NOBODY
     since: int  # the step in which the request was sent
-    change: Tensor  # (d,) scratch, with the dtype of messages
     mark: Tensor  # (1,) a byte that distinguishes a reply from a request
     overdue: dict[int, int] = field(default_factory=dict)  # by neighbor, `since` of a request that was given up
     late: dict[int, int] = field(default_factory=dict)  # by neighbor, the step of its late answer, until it catches up
     quickest: int = 0  # fewest steps that a request has taken, its first included; 0 before any answer
     is_replaced: bool = False  # whether the model is, and has not been stepped from yet
+
+    dropped_fields: ClassVar[tuple[str, ...]] = ("change",)  # scratch, which stored states may have
 
     def kinds(self) -> tuple[Payload, ...]:
         """Return a payload of each kind, for its shapes and dtypes."""
@@ -56,8 +57,8 @@ class Pairwise(AsynchronousMixer):
     staleness_counts: ClassVar[str] = "a node's own steps until its request is answered"
 
     def init(self, x: Tensor, peer: Peer) -> PairState:  # noqa: ARG002
-        offered, change = (self.round(torch.zeros_like(x)) for _ in range(2))
-        return PairState([], {}, offered, NOBODY, 0, change, torch.zeros(1, dtype=torch.uint8, device=x.device))
+        offered = self.round(torch.zeros_like(x))
+        return PairState([], {}, offered, NOBODY, 0, torch.zeros(1, dtype=torch.uint8, device=x.device))
 
     async def start(self, state: PairState, x: Tensor, peer: Peer, turn: int) -> None:
         state.is_replaced = False
@@ -134,14 +135,15 @@ class Pairwise(AsynchronousMixer):
         mine = state.offered if is_crossing else self.round(x)
         if state.is_replaced and not is_crossing:  # the node may hold these weights only for a while
             mine = message.payload[0]
-        weighted_sum({own: -0.5, sender: 0.5}, {own: mine, sender: message.payload[0]}, out=state.change)
-        peer.meter.record([(2, state.change)])
+        change = state.offered if is_crossing else peer.processor.allocate_message(sender, state.kinds()[REPLY])
+        weighted_sum({own: -0.5, sender: 0.5}, {own: mine, sender: message.payload[0]}, out=change)
+        peer.meter.record([(2, change)])
         if moves:
-            x.add_(state.change)
+            x.add_(change)
         if is_crossing:
             self._finish_request(state, peer)
         else:
-            await peer.send(sender, (state.change, state.mark), state.kinds())
+            await peer.send(sender, (change, state.mark), state.kinds())
 
     def _take_late_answer(self, state: PairState, x: Tensor, message: Message, peer: Peer) -> None:
         if message.kind == REQUEST and message.sender in state.late:

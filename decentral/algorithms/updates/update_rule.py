@@ -18,7 +18,7 @@ class GossipState(State):
     rule: Any  # what the update rule's `init` has returned
     mixer: Any  # what the mixer's has
 
-    earlier_scratch: ClassVar[frozenset[str]] = frozenset({"ahead", "drift", "half", "message", "sent"})
+    earlier_scratch: ClassVar[frozenset[str]] = frozenset({"ahead", "change", "drift", "half", "message", "sent"})
     """Releases stored the fields of both parts in the State itself, and among them these, which nobody needs."""
 
 

@@ -89,6 +89,7 @@ class RankDriver(Driver):
         self._messages = NodeMessages(self._channel, self.bytes_sent)
         self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
         self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
+        self._responses.processor.allocate_message = self._messages.allocate
         self.processors = {run.node: self._responses.processor}
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, self._responses, run.timeout_s)
         self._world_group = world_group

@@ -155,7 +155,8 @@ class _Unpacker:
         else:
             restored = _create_with_defaults(kind)
         field_names = [field.name for field in fields(kind)]
-        for field in sorted(parts, key=field_names.index):  # an unknown field raises ValueError
+        kept = parts.keys() - {*getattr(kind, "dropped_fields", ())}
+        for field in sorted(kept, key=field_names.index):  # an unknown field raises ValueError
             value = self.unpack(parts[field], getattr(fresh, field, None), f"{name}.{field}")
             object.__setattr__(restored, field, value)
         return restored

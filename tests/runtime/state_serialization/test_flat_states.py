@@ -74,3 +74,10 @@ def test_a_flat_state_loads(name: str, options: dict[str, Any], kind: str, earli
     load_fields(fresh, {"tree": tree, "algorithm": saved["algorithm"] | {"gone": gone}})
     fresh.x.copy_(state.x)
     assert_same(fresh, state)
+
+
+def test_a_pairs_stored_scratch_is_dropped() -> None:
+    state = train("ad-psgd", {}, 3)
+    tree, tensors = pack(state, "state")
+    tree["object"][2]["mixer"]["object"][2]["change"] = {"tensor": "state.gone"}
+    assert_same(unpack(tree, deepcopy(tensors) | {"state.gone": torch.ones(DIMENSION)}, train("ad-psgd", {}, 0)), state)

@@ -17,12 +17,13 @@ from queue import Empty, Queue
 from time import monotonic
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Receive, Send
-from decentral.runtime.transport.frames import Header
-from decentral.runtime.transport.links import CLOSED, BrokenLinkError, Wait
+from decentral.runtime.transport.frames import HEADER_BYTES, Header, payload_bytes, payload_views
+from decentral.runtime.transport.links import CLOSED, BrokenLinkError, FramePool, Wait
 from decentral.runtime.transport.messaging.channel import (
     POLL_INTERVALS_S,
     RECHECK_INTERVAL_S,
@@ -67,6 +68,7 @@ class NodeMessages:
         self._closed: list[Connection] = []  # whose close frames were taken from `_arrived`
         self._in_flight: dict[Connection, deque[tuple[Wait, Tensor]]] = {}
         self._current: Delivery | None = None  # the last message received, which the node may still read
+        self._allocated: tuple[FramePool, Tensor] | None = None  # the frame of `allocate`, until it is sent
         self._kinds = MessageKinds(())
         self._has_timed_out = False  # whether a wait until a given time has ended since the last message
         self.is_waiting = False
@@ -91,6 +93,22 @@ class NodeMessages:
         if self._current is not None:
             self._current.connection.link.release(self._current.frame)
             self._current = None
+
+    def allocate(self, to: int, like: Payload) -> Tensor:
+        """Return memory for the first tensor of a message to a neighbor; in CPU memory, it lies in a frame."""
+        connection = self._channel.connections.get(to)
+        if connection is None or not like[0].is_cpu:
+            return torch.empty_like(like[0])
+        frame = self._take_frame(connection.frame_pool, HEADER_BYTES + payload_bytes(like))
+        self._allocated = connection.frame_pool, frame
+        return payload_views(frame, like[:1])[0]
+
+    def _take_frame(self, pool: FramePool, nbytes: int) -> Tensor:
+        """Return the frame of `allocate` if it fits, or else another one."""
+        if self._allocated is None or self._allocated[0] is not pool or self._allocated[1].nbytes != nbytes:
+            return pool.acquire(nbytes)
+        (_, frame), self._allocated = self._allocated, None
+        return frame
 
     def send(self, effect: Send) -> None:
         """Send a message, which may still be in flight on return.
@@ -121,7 +139,7 @@ class NodeMessages:
 
     def _send_frame(self, connection: Connection, header: Header, payload: Payload, timeout_s: float) -> None:
         self._wait_until_sent(connection, MAX_IN_FLIGHT - 1, timeout_s)
-        frame = connection.frame_pool.acquire(header.frame_bytes)
+        frame = self._take_frame(connection.frame_pool, header.frame_bytes)
         wait = None
         connection.frame_pool.write_frame(frame, header, payload)
         connection.sent_count += 1
@@ -284,4 +302,5 @@ class NodeMessages:
         self._kept.clear()
         self._in_flight.clear()
         self._current = None
+        self._allocated = None
         self._kinds = MessageKinds(())

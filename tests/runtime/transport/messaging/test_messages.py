@@ -6,6 +6,7 @@ from functools import partial
 from threading import Event
 from time import monotonic
 from typing import Any
+from unittest.mock import patch
 
 import networkx as nx
 import pytest
@@ -60,6 +61,26 @@ def test_letters_come_from_any_neighbor_each_one_s_in_order(wire: str) -> None:
     came = on_ranks(4, work, wire=wire)[0]
     for sender in (1, 2, 3):
         assert [n for j, n in came if j == sender] == list(range(20))
+
+
+def test_a_message_that_is_written_into_its_frame_takes_no_other(wire: str) -> None:
+    def work(world: World) -> list[tuple[int, int]]:
+        driver, other, came = rank_driver(world, PAIR), 1 - world.rank, list[tuple[int, int]]()
+        pool = driver._channel.connections[other].frame_pool
+
+        async def step() -> Tensor:
+            for n in range(3):
+                vector = driver.processors[world.rank].allocate_message(other, BIG).fill_(n)
+                with patch.object(pool, "acquire", side_effect=AssertionError):
+                    await Send(other, (vector,), KINDS)
+            came.extend(await numbers(3))
+            return LOSS
+
+        advance(driver, step())
+        driver.close()
+        return came
+
+    assert on_ranks(2, work, wire=wire)[0] == [(1, 0), (1, 1), (1, 2)]
 
 
 def test_two_nodes_that_both_send_first_do_not_stop_each_other(wire: str) -> None:
