@@ -156,7 +156,7 @@ class Method(Section):
     """A method to compare: each section given here replaces the experiment's section as a whole."""
 
     label: str | None = Field(None, min_length=1, max_length=60)
-    """Name in tables; by default built from the algorithm and the topology."""
+    """Name in tables and legends; by default built from the algorithm and the topology."""
     algorithm: Algorithm | None = None
     topology: Annotated[Topology, NameShorthand] | None = None
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
@@ -223,8 +223,8 @@ class Experiment(Section):
     """Target to reach: a minimum accuracy or, for regression, a maximum test loss. For other metrics, set
     `metric.target`."""
     target_model: Literal["merged", "every-node"] = "every-node"
-    """The model whose time to the target ranks the methods. merged: the averaged model, including the time to compute
-    it once. every-node: the worst node's model."""
+    """The model whose scores the curves show, and whose time to the target ranks the methods. merged: the averaged
+    model, including the time to compute it once. every-node: the worst node's model."""
     metric: Annotated[Metric, NameShorthand] | None = None
     """A metric in addition to accuracy."""
     dtype: Literal["float32", "float64"] = "float32"

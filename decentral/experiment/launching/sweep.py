@@ -94,8 +94,8 @@ def run_sweep(request: SweepRequest, cores: int | None = None, gpus: Sequence[in
     """
     if (launched := detect_launcher()) is not None and launched.size > 1:
         raise ConfigError(
-            "a launcher has started this sweep, but a sweep starts its own processes; run it directly, or see "
-            "`decentral launch`"
+            "a launcher has started this sweep, but a sweep starts its own processes; run it directly, see "
+            "`decentral launch`, or let the launcher start `decentral speedup` for each cell, with its values as -s"
         )
     cells = request.read_cells()
     devices = Devices.find(cores, gpus)

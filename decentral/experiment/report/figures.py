@@ -278,7 +278,10 @@ def _needs_log_scale(series: Sequence[Series], x: str) -> bool:
 
 def _fit_axes(axes: Axes, series: Sequence[Series], x: str, y: str, target: float | None) -> None:
     """Set the limits of the axes to show the target and the runs that finished, or all runs if none did."""
-    runs = [(run, failed) for method in series for run, failed in zip(method.values[y], method.failed, strict=True)]
+    runs: list[tuple[Floats, bool]] = []
+    for method in series:
+        is_on_axis = (method.values[x] > 0) | (axes.get_xscale() != "log")
+        runs += zip(np.where(is_on_axis, method.values[y], np.nan), method.failed, strict=True)
     shown = [(run[_is_drawable(run, y)], failed) for run, failed in runs if _is_drawable(run, y).any()]
     fitted = [run for run, failed in shown if not failed] or [run for run, _ in shown]
     if not fitted:

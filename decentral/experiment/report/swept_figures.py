@@ -60,7 +60,8 @@ def list_panels(table: EstimateTable, y: str, x: str) -> list[Panel]:
     """
     columns = {column.key: column for column in table.columns}
     if y not in columns:
-        raise ConfigError(f"found no result {y!r}; there are {', '.join(columns)}")
+        remedy = "for curves, report one comparison, such as a sweep's folder in cells/"
+        raise ConfigError(f"found no result {y!r}; there are {', '.join(columns)}; {remedy}")
     if x not in table.keys:
         raise ConfigError(
             f"found no swept key {x!r}; there {'are' if table.keys else 'is none'} {', '.join(table.keys)}"
