@@ -223,7 +223,7 @@ class Experiment(Section):
     """Target to reach: a minimum accuracy or, for regression, a maximum test loss. For other metrics, set
     `metric.target`."""
     target_model: Literal["merged", "every-node"] = "every-node"
-    """The model whose scores the curves show, and whose time to the target ranks the methods. merged: the averaged
+    """With a target, the model that the curves show, and whose time ranks the methods. merged: the averaged
     model, including the time to compute it once. every-node: the worst node's model."""
     metric: Annotated[Metric, NameShorthand] | None = None
     """A metric in addition to accuracy."""
