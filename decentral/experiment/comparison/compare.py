@@ -141,7 +141,8 @@ def compare_on_ranks(
         if prepared.method.algorithm.needs_real_processes:
             run(prepared, observe)
         elif world.speaks_for_job:
-            simulate(prepared, observe)
+            with warnings.catch_warnings(action="ignore"):  # they would be about a simulation
+                simulate(prepared, observe)
 
     consensus_steps = load_consensus_steps(folder, world, log)
     chosen = TunedMethods(resolve_methods(experiment))
