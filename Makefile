@@ -10,8 +10,8 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 
 run: $(VENV)/compiled
 	@echo "Six nodes train on two sites, joined by one emulated link that takes 60 steps"
-	@echo "to send the model. Each of ten methods trains for 9 s on real processes, and"
-	@echo "then at six seeds in virtual time. The second table compares the two."
+	@echo "to send the model. Each of ten methods trains for 8.8 s on real processes,"
+	@echo "and then at six seeds in virtual time. The second table compares the two."
 	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled

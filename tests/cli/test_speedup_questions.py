@@ -303,7 +303,7 @@ def test_two_sites_prints_a_bar_two_tables_and_a_short_verdict(tmp_path: Path) -
     assert report == "report: a/report.html"
     comparison = read_comparison(tmp_path / "a" / "comparison.json")
     bridge_s = 32 * comparison.parameters / comparison.links.rate_bit_s[0]
-    assert 30 <= bridge_s / 0.06 <= 100
+    assert 30 <= bridge_s / 0.08 <= 100
     assert (comparison.clock, comparison.seeds) == ("virtual", [0, 1])
     gossip = comparison.methods[1]
     (real,) = gossip.real_runs

@@ -2,13 +2,13 @@
 #   decentral speedup two_sites
 #   decentral speedup two_sites -s real_seeds=6
 # Sending the model in float32 over that link takes 60 steps, as it does for a billion parameters at 1 Gbit/s with
-# steps of 0.5 s. Every method has the best of up to 16 simulated trials at two other seeds. To tune on another network:
+# steps of 0.5 s. Every method is tuned in simulated trials at two other seeds. To tune on another network:
 #   decentral speedup two_sites --simulated --tune -s 'tune={trials: 16, only: {tree-allreduce 16 bits: [lr]}}'
 nodes: 6
-budget_s: 9                                   # training time of each method
-rounds: 150                                   # the steps that fit into it without communication
-least_gradient_s: 0.06                        # a step takes at least this long, so that six nodes need only one core
-evaluate_every_s: 3
+budget_s: 8.8                                 # training time of each method
+rounds: 110                                   # the steps that fit into it without communication
+least_gradient_s: 0.08                        # a step takes at least this long, so that six nodes need only one core
+evaluate_every_s: 2.2
 batch_size: 2
 seeds: [0, 1, 2, 3, 4, 5]
 real_seeds: 1                                 # all seeds run in virtual time, and the first also on real processes
@@ -22,7 +22,7 @@ optimizer: {name: sgd, lr: 0.02, momentum: 0.9, schedule: linear}
 
 topology: {name: ./two_sites.csv, directed: false, label: 2 sites}
 transport: {emulate: graph}                   # real processes use only the graph's edges, at their bandwidths
-clock: {gradient_s: 0.06, network: graph, buckets: 1}     # and so does virtual time
+clock: {gradient_s: 0.08, network: graph, buckets: 1}     # and so does virtual time
 vectorize: true
 
 label: streaming (async)
@@ -46,7 +46,7 @@ baselines:
     optimizer: {name: sgd, lr: 0.133, momentum: 0.9, schedule: linear}
   - label: tree-allreduce 1 bit
     algorithm: {name: tree-allreduce, bits: 1, every: 6}
-    optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: linear}
+    optimizer: {name: sgd, lr: 0.338, momentum: 0.9, schedule: linear}
   - label: tree-allreduce 0.9 bits
     algorithm: {name: tree-allreduce, bits: 0.9, every: 3}
     optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: linear}
@@ -56,4 +56,4 @@ baselines:
     optimizer: {name: sgd, lr: 0.0467, schedule: linear}
   - algorithm: allreduce                      # one node with all samples, which sends nothing
     nodes: 1
-    optimizer: {name: sgd, lr: 0.005, momentum: 0.9, schedule: linear}
+    optimizer: {name: sgd, lr: 0.0075, momentum: 0.9, schedule: linear}
