@@ -13,7 +13,7 @@ FULL_LOAD = 0.85
 
 @dataclass(slots=True)
 class Processor:
-    """The cores on which a node's responder runs; the driver keeps this up to date.
+    """The cores on which a node's responder runs, and the memory of its messages; the driver keeps this up to date.
 
     Attributes:
         is_concurrent: whether the responder runs in other threads than the node's, as it does in a real process.

@@ -33,6 +33,7 @@ from decentral.experiment.results.obstacles import list_obstacles
 from decentral.experiment.results.speedups import find_best_baseline, find_ddp, find_one_node
 
 _MOST_SENTENCES = 3
+_BARELY_STARTED = "which has barely started to learn."
 _FURTHER_RESULTS: dict[str, tuple[Literal["higher", "lower"], str]] = {
     "final_sharpness": ("lower", "{name} ends in the flattest minimum ({lead})."),
     "steps_per_second": ("higher", "{name} takes the most steps per second ({lead})."),
@@ -66,7 +67,9 @@ def build_verdict(comparison: Comparison) -> Verdict:
         sentences += describe_standings(standings, own, rivals, comparison)
     further = [] if standings.column.key in COSTS else _describe_further_result(comparison)
     has_winner = bool(further) or any(standings.beats(*pair) or standings.beats(*pair[::-1]) for pair in pairs)
-    return Verdict([*sentences, *further][:_MOST_SENTENCES], caveats, names, has_winner=has_winner)
+    # The table's caption says so too, and a later sentence has a baseline that says more.
+    optional = [each for each in sentences[:-1] if each.startswith("It ") and each.endswith(_BARELY_STARTED)]
+    return Verdict([*sentences, *further][:_MOST_SENTENCES], caveats, names, optional, has_winner)
 
 
 def describe_target(comparison: Comparison) -> str:
@@ -148,7 +151,7 @@ def describe_standings(
         title = "the best baseline, " if rival is rivals[-1] and baselines > 1 else ""
         name = f"{title}{format_name(rival.name)}"
         if has_hardly_begun(rival, comparison) and standings.beats(first, rival):
-            sentences.append(f"{subject} is ahead of {name}, which has barely started to learn.")
+            sentences.append(f"{subject} is ahead of {name}, {_BARELY_STARTED}")
         else:
             sentences.append(f"{subject} {describe_outcome(standings, first, rival, name)}.")
         subject = "It"

@@ -89,9 +89,9 @@ def _choose_outcome(comparison: Comparison) -> tuple[str, str, QuantityFormat]:
     """Return the field of a method that shows how far it got, with its title and format."""
     if comparison.target is not None:
         return "seconds_to_target", "Seconds to target", in_seconds
-    return (
-        ("final_test_loss", "Test loss", in_loss) if comparison.budget_s else ("seconds", "Total seconds", in_seconds)
-    )
+    if comparison.budget_s:
+        return "final_test_loss", "Test loss", in_loss
+    return "seconds", "Total seconds", in_seconds
 
 
 def build_prediction_table(comparison: Comparison) -> PredictionTable | None:

@@ -46,7 +46,7 @@ baselines:
     optimizer: {name: sgd, lr: 0.133, momentum: 0.9, schedule: linear}
   - label: tree-allreduce 1 bit
     algorithm: {name: tree-allreduce, bits: 1, every: 6}
-    optimizer: {name: sgd, lr: 0.338, momentum: 0.9, schedule: linear}
+    optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: linear}
   - label: tree-allreduce 0.9 bits
     algorithm: {name: tree-allreduce, bits: 0.9, every: 3}
     optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: linear}
