@@ -7,6 +7,7 @@ bits have one review. `auto` chooses in the first, and later ones change the bit
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from math import ceil, inf
 from statistics import median, median_low
 from time import perf_counter
@@ -38,8 +39,9 @@ CONFIRMATIONS = 3
 """Reviews in a row that must want more bits, or fewer, before a choice is revised."""
 WORTHWHILE = 1.03
 """The smallest gain for which a review wants other bits."""
-_BUSY_SHARE = 0.85
-"""Of the probe's bandwidth, buckets get this much: links idle while the lanes wait for norms and for other ranks."""
+_BUSY_SHARES = (0.85, 0.8, 0.75, 0.7)
+"""Of the probe's bandwidth, buckets get one of these: links idle while the lanes wait for norms and for other ranks,
+and longer on a slow processor. A review takes the one that best explains the timed steps."""
 _NOTABLE = 1.1
 """The smallest gain for which the line names other bits than the fixed ones."""
 
@@ -170,7 +172,9 @@ class GainMeter:
         lengths = [sum(matrix.size for matrix in bucket.matrices) for bucket in step.buckets]
         probe = self._open_probe()
         links = probe.measure(4 * sum(lengths))
-        steps_s = {bits: _predict_step_s(step, links, element_s, bits) for bits in (*CANDIDATES, self.bits)}
+        predict_s = partial(_predict_step_s, step, links, element_s)
+        share = min(_BUSY_SHARES, key=lambda share: abs(predict_s(self.bits, share) - self._find_timed_step_s()))
+        steps_s = {bits: predict_s(bits, share) for bits in (*CANDIDATES, self.bits)}
         nodes = self._place.nodes
         copy_s = links.compute_uplink_byte_s(self._place.packing)
         ring = links._replace(byte_s=copy_s * 2 * (nodes - 1) / nodes)  # what DDP's all-reduce sends
@@ -180,10 +184,12 @@ class GainMeter:
         model_s, compute_s, ddp_step_s, spent_s, *slowest_s = probe.agree(own)
         return Review(model_s / compute_s, ddp_step_s, dict(zip(steps_s, slowest_s, strict=True)), spent_s)
 
+    def _find_timed_step_s(self) -> float:
+        return median(step.compute_s + step.waited_s for step in self.times.recent)
+
     def _measure_step_s(self, review: Review) -> float:
         """Return the seconds of a recent step, or their prediction if the bits are new."""
-        steps_s = [step.compute_s + step.waited_s for step in self.times.recent]
-        return median(steps_s) if steps_s else review.steps_s[self.bits]
+        return self._find_timed_step_s() if self.times.recent else review.steps_s[self.bits]
 
     def _estimate_speedup(self, review: Review) -> float:
         # The hook can only save the time of DDP's bytes, up to two models. A still shorter step has another cause.
@@ -208,9 +214,9 @@ class GainMeter:
         log_event(logging.INFO, "gain", line, **fields)
 
 
-def _predict_step_s(step: TimedStep, links: TreeLinks, element_s: float, bits: float) -> float:
+def _predict_step_s(step: TimedStep, links: TreeLinks, element_s: float, bits: float, busy_share: float) -> float:
     """Return the seconds of a timed step in other bits, if the codec of 4 bits takes `element_s` for an element."""
-    sizes = [bit_choice.count_message_bytes(bucket.matrices, bits) / _BUSY_SHARE for bucket in step.buckets]
+    sizes = [bit_choice.count_message_bytes(bucket.matrices, bits) / busy_share for bucket in step.buckets]
     works_s = [element_s * bit_choice.estimate_work(bucket.matrices, bits) for bucket in step.buckets]
     messages = [*map(Message, step.leads_s, sizes, works_s)]
     return step.compute_s + bit_choice.predict_delay_s(messages, links, bit_choice.count_exchanges(bits))
