@@ -70,8 +70,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         "decentral: no paper describes ad-psgd with compression=bf16 and every=2, so no proof covers it",
     ]
     costs["two_sites"] = [
-        "decentral: ./two_sites.csv: bandwidth 0.25 to 25 Mbit/s, from `bandwidth`; latency 0 to 40 ms, from "
-        "`latency`",
+        "decentral: ./two_sites.csv: bandwidth 0.25 to 25 Mbit/s, from `bandwidth`; latency 0 to 40 ms, from `latency`",
         "decentral: no paper describes choco with overlap=3, so no proof covers it",
         "decentral: qg-dsgdm updates the weights by its own rule; from your SGD it takes momentum=0.5, nesterov=False",
         "decentral: no paper describes qg-dsgdm with compression=bf16 and every=32 and overlap=32, so no proof covers "

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from math import inf
 from typing import NamedTuple
 
+from torch import Tensor
+
 from decentral.interface.peer import (
     SENDER_DIED,
     Arrival,
@@ -203,6 +205,9 @@ class NodeMessages(_Reader):
         """Do nothing, since there are no frames to release."""
 
     release = end_round
+
+    def allocate(self, to: int, like: Payload) -> Tensor:
+        return like[0].new_empty(like[0].shape)
 
     def send(self, effect: Send) -> None:
         self._open()
