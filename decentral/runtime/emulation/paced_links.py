@@ -139,9 +139,12 @@ class PacedLink(Link):
         self._neighbor = neighbor
         self._pacer = pacer
         self._is_closed = Event()
-        self._stamps = NotedStamps(link) if isinstance(link, SharedLink) else SeparateStamps(link)
+        self._stamps: NotedStamps | SeparateStamps
         if isinstance(link, SharedLink):
+            self._stamps = NotedStamps(link)
             link.waits_actively = False  # waits are long, and other ranks need the core
+        else:
+            self._stamps = SeparateStamps(link)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         begin = partial(self._link.start_exchange, outgoing, incoming, overlapped)

@@ -173,7 +173,8 @@ class GainMeter:
         probe = self._open_probe()
         links = probe.measure(4 * sum(lengths))
         predict_s = partial(_predict_step_s, step, links, element_s)
-        share = min(_BUSY_SHARES, key=lambda share: abs(predict_s(self.bits, share) - self._find_timed_step_s()))
+        timed_s = self._find_timed_step_s()
+        share = min(_BUSY_SHARES, key=lambda share: abs(predict_s(self.bits, share) - timed_s))
         steps_s = {bits: predict_s(bits, share) for bits in (*CANDIDATES, self.bits)}
         nodes = self._place.nodes
         copy_s = links.compute_uplink_byte_s(self._place.packing)
