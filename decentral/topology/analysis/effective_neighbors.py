@@ -24,6 +24,7 @@ from decentral.errors import ConfigError
 from decentral.topology.analysis import covariance, quadrature, random_probes
 from decentral.topology.analysis.contraction import collect_matrices
 from decentral.topology.analysis.spectrum import EXACT_NODES
+from decentral.topology.mixing import MixingMatrix
 from decentral.topology.topology import Topology
 
 MAX_COVARIANCE_NODES = 256
@@ -64,13 +65,13 @@ class EffectiveNeighbors:
         return NeighborCount(1 / (1 - gamma) / mean, None if worst is None else 1 / (1 - gamma) / worst)
 
 
-def compute_effective_neighbors(topology: Topology) -> EffectiveNeighbors:
-    """Compute n_W of a topology.
+def compute_effective_neighbors(topology: Topology, turns: list[MixingMatrix] | None = None) -> EffectiveNeighbors:
+    """Compute n_W of a topology; `turns` are the matrices of `collect_matrices`, if the caller has them.
 
     Raises:
         ConfigError: the mixing matrices are not doubly stochastic.
     """
-    schedule, turns = topology.schedule, collect_matrices(topology.schedule)
+    schedule, turns = topology.schedule, turns or collect_matrices(topology.schedule)
     if schedule.kind == "column-stochastic":
         raise ConfigError(
             "n_W is defined for doubly stochastic matrices, found column-stochastic ones, which weight nodes unequally"

@@ -81,7 +81,7 @@ def rank_topologies(
     for name in names:
         try:
             topology = gallery.load(validate_sections(topology=name).topology, nodes, Path())
-            entries.append(_evaluate_topology(name, topology, _check_traffic(topology, degree_max), criterion))
+            entries.append(_evaluate_topology(name, topology, degree_max, criterion))
         except ConfigError as error:
             omitted.append(OmittedTopology(name, gallery.extract_reason(error, nodes)))
     entries.sort(key=lambda entry: (inf if entry.score is None else -entry.score, entry.messages, entry.name))
@@ -113,15 +113,12 @@ def explain_ranking(entries: Sequence[RankedTopology], criterion: Criterion) -> 
     )
 
 
-def _check_traffic(topology: Topology, degree_max: int | None) -> Traffic:
-    found = compute_traffic(topology)
-    if degree_max is not None and found.messages_busiest > degree_max:
-        raise ConfigError(f"its busiest node has {found.messages_busiest} neighbors in a round, above {degree_max}")
-    return found
-
-
-def _evaluate_topology(name: str, topology: Topology, traffic: Traffic, criterion: Criterion) -> RankedTopology:
-    found = compute_effective_neighbors(topology)
+def _evaluate_topology(name: str, topology: Topology, degree_max: int | None, criterion: Criterion) -> RankedTopology:
+    turns = collect_matrices(topology.schedule)
+    traffic = compute_traffic(topology, turns)
+    if degree_max is not None and traffic.messages_busiest > degree_max:
+        raise ConfigError(f"its busiest node has {traffic.messages_busiest} neighbors in a round, above {degree_max}")
+    found = compute_effective_neighbors(topology, turns)
     rates = QuadraticRates(found, criterion.noise)
     best = rates.find_best()
     learning_rate = criterion.learning_rate or best.learning_rate
@@ -137,7 +134,7 @@ def _evaluate_topology(name: str, topology: Topology, traffic: Traffic, criterio
     return RankedTopology(
         name=name,
         messages=traffic.messages_busiest,
-        gap=compute_contraction(topology.schedule, collect_matrices(topology.schedule), count_rounds=False).gap,
+        gap=compute_contraction(topology.schedule, turns, count_rounds=False).gap,
         neighbors=neighbors,
         gamma=gamma,
         learning_rate=learning_rate,

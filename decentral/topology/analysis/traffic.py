@@ -25,9 +25,9 @@ class Traffic:
     round_messages: float
 
 
-def compute_traffic(topology: Topology) -> Traffic:
-    """Compute the traffic of a period, or of the first turns of an aperiodic schedule."""
-    turns = collect_matrices(topology.schedule)
+def compute_traffic(topology: Topology, turns: list[MixingMatrix] | None = None) -> Traffic:
+    """Compute the traffic of the matrices of `collect_matrices`, which are `turns` if the caller has them."""
+    turns = turns or collect_matrices(topology.schedule)
     per_turn = [_messages(turn) for turn in turns]
     busiest = [int(np.maximum(sent, received).max()) for sent, received in per_turn]
     total = sum(int(sent.sum()) for sent, _ in per_turn)
