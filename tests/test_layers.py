@@ -601,8 +601,16 @@ def test_graphs_are_listed_without_torch_and_shown_without_matplotlib() -> None:
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_a_report_is_written_without_torch() -> None:
-    modules = "page", "joint_report", "terminal_table"
+    modules = "page", "joint_page", "terminal_table"
     assert "torch" not in loaded_by("".join(f"import decentral.experiment.report.{name}\n" for name in modules))
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_a_report_that_is_up_to_date_needs_no_matplotlib() -> None:
+    modules = "updating", "terminal_table"
+    assert "matplotlib" not in loaded_by("".join(f"import decentral.experiment.report.{name}\n" for name in modules))
 
 
 @pytest.mark.long

@@ -27,12 +27,13 @@ def report(
     """
     from decentral.experiment.report.joint_report import is_sweep, read_joint_report
     from decentral.experiment.report.joint_table import read_joint_comparison
+    from decentral.experiment.report.updating import update_joint_report
     from decentral.experiment.script_comparison.document import DOCUMENT_FILE, read_script_comparison
 
     if len(runs) > 1 or is_sweep(runs[0]):
         joint = read_joint_report(runs)
         by_folder = {} if joint.sweep else {"methods": read_joint_comparison(runs).to_document()}
-        print_joint_report(joint, joint.write(plot or ()), json, **by_folder)
+        print_joint_report(joint, update_joint_report(joint, plot or ()), json, **by_folder)
     elif not (runs[0] / DOCUMENT_FILE).exists():
         report_comparison(runs[0], json, plot or ())
     elif plot:

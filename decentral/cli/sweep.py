@@ -68,7 +68,7 @@ def sweep(
     if folder is None:
         return
     if not no_report and any(map(folder.is_finished, folder.plan.cells)):
-        from decentral.experiment.report.joint_report import write_sweep_report
+        from decentral.experiment.report.updating import write_sweep_report
 
         print_joint_report(*write_sweep_report(folder.path, plot or ()), json)
     if cell is None:

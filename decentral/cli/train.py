@@ -87,7 +87,7 @@ def report_run(folder: Path, json: bool) -> None:
     if (failure := comparison.methods[0].per_seed[0].failure) is not None:
         stdout().print(f"{folder}: {failure}", soft_wrap=True, markup=False)
         return
-    if comparison.methods[0].per_seed[0].sites:  # the tables load matplotlib
+    if comparison.methods[0].per_seed[0].sites:
         from decentral.experiment.report.terminal_table import build_table_of_sites
 
         if (sites := build_table_of_sites(comparison)) is not None:

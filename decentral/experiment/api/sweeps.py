@@ -12,6 +12,7 @@ from decentral.experiment.api.experiments import check_importable, choose_folder
 from decentral.experiment.api.settings import ExperimentSource, load, to_plain, write_experiment
 from decentral.experiment.launching.sweep import SweepRequest, run_sweep
 from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.joint_page import write_joint_page
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.paper_files import list_plain_records
 from decentral.experiment.report.swept_figures import draw_panel, list_panels
@@ -77,7 +78,7 @@ class SweepResult:
 
         `plot` names additional results to plot.
         """
-        return self._report.write(plot)
+        return write_joint_page(self._report, plot)
 
     def __repr__(self) -> str:
         with redirect_stdout(StringIO()) as text:

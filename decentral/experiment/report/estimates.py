@@ -13,7 +13,6 @@ from decentral.experiment.report.columns import Column, select_columns
 from decentral.experiment.report.fairness import has_hardly_begun
 from decentral.experiment.report.quantities import in_rounds, in_times
 from decentral.experiment.report.scopes import join_scopes
-from decentral.experiment.report.throughput_section import is_hub_method
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, compare_runs, to_finite
@@ -165,7 +164,7 @@ def _compute_throughputs(point: Point, method: MethodResult) -> dict[int, float]
     sizes = point.settings.get("batch_size")
     if sizes is None or point.comparison.clock == "none":
         return {}
-    first = 1 if is_hub_method(method) else 0  # a hub's steps stand for those of the others
+    first = 1 if method.has_hub else 0  # a hub's steps stand for those of the others
     found = {}
     for run in method.per_seed:
         rates = [rate or 0.0 for rate in run.steps_per_second or ()]

@@ -18,7 +18,7 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.collections import LineCollection
 from matplotlib.lines import Line2D
-from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullLocator
 
 from decentral.errors import ConfigError
 from decentral.experiment.report.quantities import (
@@ -332,7 +332,7 @@ def _name_axis(axis: Axis, quantity: str, measurement: Measurement) -> None:
         axis.set_major_locator(MaxNLocator(6, steps=[1, 2, 2.5, 5, 10], integer=quantity == "round"))
     model = describe_model(quantity, measurement)
     axis.set_label_text(f"{title}\n({model})" if model else title, color=INK)
-    axis.set_minor_formatter(NullFormatter())
+    axis.set_minor_locator(NullLocator())
     axis.set_major_formatter(
         FuncFormatter(lambda value, _: format_tick(value / scale, percent=quantity in PERCENT_QUANTITIES))
     )

@@ -1,6 +1,6 @@
 """One report of many comparisons: of a sweep, or of run folders that the user names.
 
-`read_joint_report` pools their seeds. `JointReport.write` writes the page, and the files for a paper.
+`read_joint_report` pools their seeds. `joint_page.py` writes the page, and the files for a paper.
 """
 
 import re
@@ -11,8 +11,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from markupsafe import Markup
-
 from decentral.errors import ConfigError
 from decentral.experiment.report.estimates import (
     EstimateRow,
@@ -21,9 +19,9 @@ from decentral.experiment.report.estimates import (
     find_reference,
     find_reference_method,
 )
-from decentral.experiment.report.grids import build_grids, format_values
+from decentral.experiment.report.grids import format_values
 from decentral.experiment.report.headline import build_verdict
-from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
+from decentral.experiment.report.joint_table import JointComparison, read_joint_comparison
 from decentral.experiment.report.network_texts import (
     NETWORK_KEYS,
     describe_links,
@@ -31,23 +29,18 @@ from decentral.experiment.report.network_texts import (
     join_names,
     list_network_lines,
 )
-from decentral.experiment.report.page import write_page
-from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.quantities import format_name, to_printable
-from decentral.experiment.report.saturation import Saturation, build_saturation_grids, find_saturations
-from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
+from decentral.experiment.report.saturation import Saturation, find_saturations
 from decentral.experiment.report.standings import select_credible
 from decentral.experiment.report.sweep_verdict import build_sweep_verdict
-from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings, verify_inputs
 from decentral.experiment.results.reading import read_comparison
-from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, UnfitMethod, hold_lock
+from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, UnfitMethod
 from decentral.experiment.sweep.swept_values import SEED, format_setting
-from decentral.topology.drawing.picture import render_svg
 
 MOST_NETWORKS = 4
 _PART = re.compile(r"\(no paper\)|(?:in|on) \d+ \w+|(?:under|every) \S+|\S+")
@@ -138,38 +131,6 @@ class JointReport:
         }
         return f"Scaling is measured against {' or '.join(names)}, at the same seed."
 
-    def write(self, results: Sequence[str] = ()) -> Path:
-        """Write `report.html` and the folder `report-files`, and return the page's path.
-
-        Args:
-            results: further results to draw against each key.
-
-        Raises:
-            ConfigError: there is no such result, or a file cannot be written.
-        """
-        table = self.table
-        panels, left_out = choose_panels(table, results)
-        figures = [
-            (f"figure-{number:02d}-{panel.y.key}", panel.format_title(table), draw_panel(table, panel))
-            for number, panel in enumerate(panels, start=1)
-        ]
-        if self.saturations:
-            figures.insert(0, ("figure-saturation", SATURATION_TITLE, draw_saturations(self.saturations[:MOST_PANELS])))
-        grids = [*build_saturation_grids(self.saturations), *build_grids(table)]
-        write_paper_files(self.folder, table, grids, figures)
-        return write_page(
-            self.folder,
-            "joint.html.j2",
-            report=self,
-            joint=self.joint,
-            rows=[] if self.sweep else self.joint.build_rows(),
-            captions=build_captions(self.joint),
-            figures=[(title, Markup(render_svg(picture, name, title))) for name, title, picture in figures],
-            left_out=left_out + len(self.saturations[MOST_PANELS:]),
-            grids=grids,
-            verdicts=self.describe_points(),
-        )
-
     def describe_points(self) -> dict[str, list[str]]:
         """Return the sentences on each point, by its title."""
         credible = select_credible([point.comparison for point in self.points])
@@ -242,13 +203,6 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
     plan = folder.plan
     pooled = pool_seeds(verify_inputs(points, is_sweep=True))
     return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit)
-
-
-def write_sweep_report(folder: Path, results: Sequence[str] = ()) -> tuple[JointReport, Path]:
-    """Report the cells that have finished, and return the report and its page; the tasks of an array take turns."""
-    with hold_lock(folder, "report", waits=True):
-        report = read_joint_report([folder])
-        return report, report.write(results)
 
 
 def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list[str]:

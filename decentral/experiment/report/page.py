@@ -158,12 +158,23 @@ def _list_costs(comparison: Comparison) -> list[str]:
     return ["round", "bytes_per_node"] if comparison.clock == "none" else ["seconds", "round", "bytes_per_node"]
 
 
-def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
+def _choose_score(comparison: Comparison, series: Sequence[Series]) -> str:
+    """Return the quantity of the first figures: that of the target, or else the experiment's `metric`."""
+    if comparison.target is not None or comparison.metric is None:
+        return comparison.score
+    is_loss = all(np.array_equal(each.values["metric"], each.values["test_loss"], equal_nan=True) for each in series)
+    return "test_loss" if is_loss else "metric"
+
+
+def _choose_curves(comparison: Comparison, series: Sequence[Series]) -> list[tuple[str, str]]:
     """Return the quantities (x, y) of each large figure, in the order of the page."""
-    score = comparison.score
+    score = _choose_score(comparison, series)
     costs = _list_costs(comparison)
-    pairs: list[tuple[str, str]] = [(cost, score) for cost in costs]
-    pairs += [(costs[0], "test_loss"), ("bytes_per_node", "test_loss"), ("round", "loss")]
+    if len(series) == 1:  # the curve of a single method has the same shape against each cost
+        del costs[1:]
+    pairs = [(cost, score) for cost in costs]
+    pairs += [(cost, "test_loss") for cost in costs if cost in (costs[0], "bytes_per_node")]
+    pairs.append(("round", "loss"))
     if any(method.has_averaged_model for method in comparison.methods):
         pairs.append(("round", "consensus_distance"))
     if len({method.steps_per_round for method in comparison.methods if method.steps_per_round}) > 1:
@@ -171,7 +182,7 @@ def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
         pairs += [("steps", "error"), ("bytes_per_node", "error")] if score == "accuracy" else [("steps", score)]
     if comparison.metric is not None:  # of the user's score and the built-in one, add that which is not the main score
         built_in = "accuracy" if comparison.has_accuracy else "test_loss"
-        pairs.append(("round", built_in if score == "metric" else "metric"))
+        pairs.append(("round", "metric" if score == built_in and comparison.target is not None else built_in))
     return pairs
 
 
@@ -187,7 +198,7 @@ def draw_main_curves(comparison: Comparison, series: list[Series], plots: Sequen
     figures = []
     measurement = series[0].measurement
     measured = list_measured(series)
-    groups = [_choose_curves(comparison), _choose_objective_curves(measured)]
+    groups = [_choose_curves(comparison, series), _choose_objective_curves(measured)]
     if select_scores(comparison)[0] in OPTIMIZATION_COLUMNS:
         groups.reverse()
     groups.append([(x, y) for y in plots for x in _list_costs(comparison)])

@@ -64,7 +64,7 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
         paces=Markup(paces),
         staleness=Markup(staleness_svg(stale, prefix="staleness", label=_describe_staleness(stale)) if stale else ""),
         counts=_describe_staleness_unit(asynchronous),
-        hubs=[format_name(method.name) for method in asynchronous if is_hub_method(method)],
+        hubs=[format_name(method.name) for method in asynchronous if method.has_hub],
     )
 
 
@@ -94,14 +94,6 @@ def _sum_staleness(runs: Sequence[SeedResult]) -> Floats:
     for histogram in histograms:
         total[: len(histogram)] += histogram
     return total
-
-
-def is_hub_method(method: MethodResult) -> bool:
-    """Whether node 0 has used values from other nodes, and no other node has."""
-    by_run = [run.staleness for run in method.per_seed if run.staleness is not None]
-    hub_has_uses = any(histograms[0] for histograms in by_run)
-    others_have_uses = any(any(histograms[1:]) for histograms in by_run)
-    return hub_has_uses and not others_have_uses
 
 
 def _describe_staleness_unit(methods: Sequence[MethodResult]) -> str:

@@ -226,6 +226,14 @@ class MethodResult(Document):
     """Null unless the method trains with differential privacy."""
 
     @property
+    def has_hub(self) -> bool:
+        """Whether node 0 has used values from other nodes, and no other node has."""
+        by_run = [run.staleness for run in self.per_seed if run.staleness is not None]
+        hub_has_uses = any(histograms[0] for histograms in by_run)
+        others_have_uses = any(any(histograms[1:]) for histograms in by_run)
+        return hub_has_uses and not others_have_uses
+
+    @property
     def epsilon(self) -> float | None:
         """Epsilon of one run's differential privacy; None if no privacy is claimed."""
         return None if self.privacy is None else self.privacy.epsilon

@@ -10,6 +10,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 import matplotlib
+from matplotlib.backends.backend_svg import FigureCanvasSVG
 from matplotlib.figure import Figure
 
 INK = "#010203"
@@ -49,8 +50,12 @@ def render_svg(figure: Figure, prefix: str, label: str) -> str:
     with warnings.catch_warnings():
         # The reader's fonts draw the text; that matplotlib's own lacks a glyph does not matter.
         warnings.filterwarnings("ignore", message="Glyph .* missing from")
+        if engine := figure.get_layout_engine():  # once: `savefig` would draw twice for it, and again for a PDF
+            FigureCanvasSVG(figure)
+            figure.set_dpi(72)
+            engine.execute(figure)
+            figure.set_layout_engine(None)
         figure.savefig(drawing, format="svg", transparent=True, metadata={"Date": None})
-    figure.set_layout_engine(None)  # a PDF of it keeps this layout, which takes longer than the drawing
     root = ElementTree.fromstring(drawing.getvalue())
     for parent in list(root.iter()):
         for child in [child for child in parent if child.tag.endswith(("}metadata", "}style"))]:

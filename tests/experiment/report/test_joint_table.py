@@ -8,6 +8,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.joint_table import read_joint_comparison
+from decentral.experiment.report.updating import update_joint_report
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.tuning import Candidate, TuningResult, TuningSetup
 from tests.experiment.report.sketches import ALLREDUCE, GOSSIP, Checker, Sketch, write_comparison
@@ -48,7 +49,7 @@ def test_a_method_named_after_its_graph_meets_itself_and_each_number_stays_in_it
     numbers = joint.to_document()[0]
     assert numbers["torus"]["final_accuracy"]["median"] == second.methods[0].final_accuracy
     assert (numbers["ring"]["lr"], numbers["torus"]["lr"]) == (None, 0.25)
-    page = read_joint_report([tmp_path / "ring", tmp_path / "torus"]).write().read_text()
+    page = update_joint_report(read_joint_report([tmp_path / "ring", tmp_path / "torus"])).read_text()
     Checker(page)
     text = unescape(page)
     for said in (

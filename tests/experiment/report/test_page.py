@@ -12,7 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report.columns import select_columns, sort_by_importance
 from decentral.experiment.report.figures import topology_svg
 from decentral.experiment.report.headline import build_verdict
-from decentral.experiment.report.page import write_report
+from decentral.experiment.report.page import draw_main_curves, write_report
 from decentral.experiment.report.quantities import format_value, in_bytes, in_seconds
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.tables import build_explanations, build_plain_rows, build_rows
@@ -105,8 +105,30 @@ def test_what_was_measured_between_nodes_is_drawn_and_nothing_else(
     assert section.count("<svg") == 2
 
 
+@pytest.mark.parametrize(
+    ("target", "factor", "first"),
+    [(0.93, 2, "accuracy-seconds"), (None, 2, "metric-seconds"), (None, 1, "test_loss-seconds")],
+)
+@pytest.mark.usefixtures("blank_curves")
+def test_the_first_figure_has_the_score_of_the_verdict(
+    target: float | None, factor: int, first: str, tmp_path: Path
+) -> None:
+    comparison = write_comparison(
+        tmp_path, [ALLREDUCE], rounds=20, target=target, metric={"name": "own", "better": "lower"}
+    )
+    for metrics in tmp_path.glob("*/metrics.jsonl"):
+        rows = [
+            row.model_copy(update={"metric": factor * row.test_loss, "node_metrics": row.node_test_losses})
+            for row in read_evaluations(metrics)
+        ]
+        metrics.write_text("".join(row.model_dump_json() + "\n" for row in rows))
+    names = [name for name, _, _ in draw_main_curves(comparison, read_series(tmp_path, comparison))]
+    assert names[0] == first
+    assert {name.partition("-")[0] for name in names} >= {"accuracy", "test_loss", "loss"}
+
+
 def test_a_page_is_the_same_each_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.experiment.report.page._choose_curves", lambda _: [("round", "accuracy")])
+    monkeypatch.setattr("decentral.experiment.report.page._choose_curves", lambda *_: [("round", "accuracy")])
     write_comparison(tmp_path, [ALLREDUCE], rounds=20, topologies={})
     page = write_report(tmp_path).read_text(encoding="utf-8")
     assert "<svg" in page

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.report import page
-from decentral.experiment.report.updating import update_report
+from decentral.experiment.report.updating import draw_if_changed, update_report
 
 
 def test_a_report_is_drawn_again_only_after_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,3 +25,14 @@ def test_a_report_is_drawn_again_only_after_a_change(tmp_path: Path, monkeypatch
         assert len(drawn) == count
     update_report(tmp_path, ["loss"])
     assert drawn[2:] == [["loss"]]
+
+
+def test_a_run_that_ends_during_the_drawing_is_in_the_next_report(tmp_path: Path) -> None:
+    results = tmp_path / "comparison.json"
+    results.write_text("one seed")
+
+    def draw() -> None:
+        (tmp_path / "report.html").write_text(results.read_text())
+        results.write_text("both seeds")
+
+    assert [draw_if_changed(tmp_path, (), draw).read_text() for _ in range(2)] == ["one seed", "both seeds"]

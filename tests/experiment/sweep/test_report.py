@@ -12,7 +12,7 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.experiment.report import joint_report
+from decentral.experiment.report import joint_page
 from decentral.experiment.report.latex import escape
 from decentral.experiment.report.swept_figures import choose_panels
 from tests.cli.conftest import Command
@@ -75,7 +75,7 @@ def test_omitted_plots_are_counted(
     scaling: decentral.SweepResult, count: int, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Symptom: the page said "1 figures"."""
-    monkeypatch.setattr(joint_report, "choose_panels", lambda table, _: (choose_panels(table)[0][:1], count))
+    monkeypatch.setattr(joint_page, "choose_panels", lambda table, _: (choose_panels(table)[0][:1], count))
     copies = [shutil.copytree(scaling.folder / name, tmp_path / name) for name in ("n1", "n4")]
     assert text in decentral.SweepResult(*copies).write_report().read_text()
 
