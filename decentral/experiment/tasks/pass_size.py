@@ -18,6 +18,8 @@ from decentral.interface.sample_weights import MAX_PASS_SIZE
 
 MAX_BATCHES = 16
 """Largest number of minibatches that are joined into one pass of a small model."""
+SMALL_BATCH = 16
+"""Smaller minibatches count as this size: in smaller passes, the calls would take longer than the arithmetic."""
 MAX_BYTES = 1 << 25
 """Limit on the total bytes of the tensors that are computed in a pass larger than one minibatch."""
 
@@ -41,7 +43,7 @@ def choose_pass_size(module: nn.Module, sample: Tensor, batch_size: int) -> int:
     A copy of the model is run on `sample: (1, ...)`, doubled, to measure the memory that a sample takes. A size above
     `batch_size` is then tried once, and returned only if the model accepts it.
     """
-    largest = min(MAX_BATCHES * batch_size, MAX_PASS_SIZE)
+    largest = min(MAX_BATCHES * max(batch_size, SMALL_BATCH), MAX_PASS_SIZE)
     # The counter does not see into compiled code.
     is_compiled = any(
         isinstance(part, torch.jit.ScriptModule) or hasattr(part, "_orig_mod") for part in module.modules()

@@ -98,7 +98,7 @@ class Wide(nn.Linear):
 
 @for_each(
     case=[
-        (nn.Linear, 1, 16),
+        (nn.Linear, 1, 256),
         (nn.Linear, 64, 512),
         (nn.Linear, 600, 600),
         (Limited, 8, 8),
