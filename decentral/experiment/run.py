@@ -367,7 +367,7 @@ def _train_and_evaluate(
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge = algorithm.ends_with_merge
     evaluator.share = share
-    evaluator.records_merge = hub is None and _has_goal(prepared.experiment)
+    evaluator.records_merge = hub is None and prepared.times_merge and _has_goal(prepared.experiment)
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):

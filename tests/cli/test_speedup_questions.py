@@ -293,8 +293,9 @@ def test_two_sites_prints_a_bar_two_tables_and_a_short_verdict(tmp_path: Path) -
         "--continue",
     ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert re.findall(r"run (\d+) of 10", done.stderr) == [*map(str, range(1, 11))]
+    assert re.findall(r"run (\d+) of 9", done.stderr) == [*map(str, range(1, 10))]
     assert done.stderr.count("two_sites.csv") == 1
+    assert "are repeated" not in done.stderr, "the command keeps what its ranks have simulated"
     assert "no paper" not in done.stderr
     assert done.stdout.count("\nMethod") == 2
     *verdict, report = done.stdout.rpartition("\n\n")[2].splitlines()

@@ -7,11 +7,12 @@ functions, `run_and_record` and `write_comparison`.
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from math import inf
 from pathlib import Path
+from typing import Final
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
@@ -68,6 +69,8 @@ Runner = Callable[[EvaluationCallback], TrainedModules]
 RunnerFactory = Callable[[PreparedRun, Path], Runner]
 """Called as make_runner(run, its folder); returns the `Runner` of that run."""
 LogCallback = Callable[[str], None] | None
+WHOLE: Final[slice] = slice(None)
+"""The `share` of a process that does all the work."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +107,7 @@ def compare_on_ranks(
     trace_rounds: int | None = None,
     log: LogCallback = None,
     tuning: bool = False,
-    simulates_pilots: bool = False,
+    checks_simulation: bool = False,
 ) -> Comparison:
     """Run every method at every seed, as one of the ranks; rank 0 writes the comparison into the folder.
 
@@ -116,7 +119,8 @@ def compare_on_ranks(
         trace_rounds: rounds to keep of each run's timeline; None for no timelines.
         log: called with one line for each consensus step that a method uses.
         tuning: whether each method's settings are first chosen by the experiment's `tune:`.
-        simulates_pilots: whether a method gets the rounds that fit into `budget_s` in virtual time.
+        checks_simulation: whether the runs only check virtual time. A method then gets the rounds that fit into
+            `budget_s` there, and a merge is timed only if it counts for a target.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -135,6 +139,8 @@ def compare_on_ranks(
         return run_in_own_world(world, prepared, epoch, train)
 
     def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
+        if checks_simulation and find_target(experiment) is None:
+            prepared = replace(prepared, times_merge=False)
         return partial(run, prepared, tracing=TraceSettings(run_folder, trace_rounds) if trace_rounds else None)
 
     def simulate_pilot(prepared: PreparedRun, observe: EvaluationCallback) -> None:
@@ -147,8 +153,8 @@ def compare_on_ranks(
     consensus_steps = load_consensus_steps(folder, world, log)
     chosen = TunedMethods(resolve_methods(experiment))
     data = load_own_site(experiment, world)
-    is_steady = simulates_pilots and experiment.clock is not None and experiment.clock.is_steady
-    budget = Budget(simulate_pilot if simulates_pilots else run, world.job.broadcast_text, is_steady)
+    is_steady = checks_simulation and experiment.clock is not None and experiment.clock.is_steady
+    budget = Budget(simulate_pilot if checks_simulation else run, world.job.broadcast_text, is_steady)
     meet = partial(world.job.meet, call="the start of a run of a comparison", patience_s=inf)
     finished = FinishedRuns(folder, repr(read_network()), world.speaks_for_job, world.job.broadcast_text, meet)
     if tuning:
@@ -179,12 +185,14 @@ def compare_simulated(
     progress: Progress,
     tuning: bool = False,
     candidates: Sequence[ResolvedMethod] | None = None,
+    share: slice = WHOLE,
 ) -> Comparison:
     """Run every method but DDP at every seed in the simulator, and write the comparison into the folder.
 
     Args:
         tuning: whether each method's settings are first chosen by the experiment's `tune:`.
         candidates: methods to run; by default those of the experiment.
+        share: those of them that this process runs and compares. A later call for all finds their results.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -208,7 +216,7 @@ def compare_simulated(
 
     recording = Recording(folder, command, progress, clock_kind(experiment))
     return _compare_methods(
-        experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check_simulatable
+        experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check_simulatable, share=share
     )
 
 
@@ -227,14 +235,17 @@ def _compare_methods(
     finished: FinishedRuns,
     check: Callable[[PreparedRun], None],
     data: Data | None = None,
+    share: slice = WHOLE,
 ) -> Comparison:
     """Run the chosen methods at every seed, and write the comparison after each seed, in case the command is ended.
 
     Args:
         check: raises ConfigError for a run that cannot be performed here.
         data: this node's data, if it has already been loaded.
+        share: the methods to run; their folders are numbered as among all.
     """
-    results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
+    methods = chosen.methods[share]
+    results: dict[str, list[SeedResult]] = {method.label: [] for method in methods}
 
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
         folder = recording.folder / name
@@ -248,13 +259,13 @@ def _compare_methods(
         return result
 
     for seed_index, seed in enumerate(experiment.seeds):
-        prepared_runs = prepare_all(experiment, chosen.methods, seed, consensus_steps, data, check)
+        prepared_runs = prepare_all(experiment, methods, seed, consensus_steps, data, check)
         numbered = [
             (index, prepared)
-            for index, prepared in enumerate(prepared_runs)
+            for index, prepared in zip(range(len(chosen.methods))[share], prepared_runs, strict=True)
             if seed_index < prepared.method.count_seeds(experiment.seeds)
         ]
-        first = seed_index % len(numbered)
+        first = seed_index % max(len(numbered), 1)
         for index, prepared in numbered[first:] + numbered[:first]:
             name = f"{method_folder_name(index, prepared.label)}/seed-{seed}"
             results[prepared.label].append(finished.find_or_run(name, prepared, partial(perform, name, prepared)))

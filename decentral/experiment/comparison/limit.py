@@ -9,7 +9,7 @@ from statistics import harmonic_mean
 
 from decentral.config import Clock, Experiment, Topology, Transport
 from decentral.config.options import method_section
-from decentral.experiment.comparison.compare import compare_simulated
+from decentral.experiment.comparison.compare import WHOLE, compare_simulated
 from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.prediction.machine_probe import measure_step_seconds
 from decentral.experiment.preparation.gradient_times import complete_clock, read_gradient_seconds
@@ -30,28 +30,40 @@ each time. These runs show how long the limit needs for any loss."""
 def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: bool = False) -> None:
     """Simulate the limit at every seed, and add it and each method's efficiency to the comparison in a folder."""
     compared = read_comparison(folder / COMPARISON_FILE)
+    limit, *shorter_limits = simulate_limits(experiment, compared, folder, progress, tuning)
+    if shorter_limits:
+        limit, *methods = add_times_to_same_loss(compared.methods, [*shorter_limits, limit])
+    else:
+        limit, *methods = add_efficiencies([limit, *compared.methods], limit)
+    document = compared.model_copy(update={"limit": limit, "methods": methods})
+    write_json(folder / COMPARISON_FILE, document.model_dump(mode="json"))
 
-    def simulate(name: str, budget_s: float | None, **changes: object) -> MethodResult:
+
+def simulate_limits(
+    experiment: Experiment,
+    compared: Comparison,
+    folder: Path,
+    progress: Progress,
+    tuning: bool = False,
+    share: slice = WHOLE,
+) -> list[MethodResult]:
+    """Return the limit's results for the whole budget, and then for any shorter ones; or a `share` of these."""
+    budget_s = experiment.budget_s
+    changes: dict[str, dict[str, object]] = {LIMIT_FOLDER: {}}
+    if compared.target is None and budget_s is not None:
+        for divisor in BUDGET_DIVISORS:
+            changes[f"{LIMIT_FOLDER}/{divisor}th"] = {"budget_s": budget_s / divisor, "evaluate_every_s": budget_s}
+
+    def simulate(name: str) -> MethodResult:
         (folder / name).mkdir(parents=True, exist_ok=True)
-        changed = limit_experiment.model_copy(update={"budget_s": budget_s, **changes})
+        changed = limit_experiment.model_copy(update=changes[name])
         (result,) = compare_simulated(changed, folder / name, compared.command, progress, tuning).methods
         runs = [run.model_copy(update={"folder": f"{name}/{run.folder}"}) for run in result.per_seed]
         return result.model_copy(update={"name": LIMIT_NAME, "baseline": True, "per_seed": runs})
 
     with warnings.catch_warnings(action="ignore"):  # the compared runs gave the same warnings
         limit_experiment = _build_limit_experiment(experiment, compared)
-        budget_s = experiment.budget_s
-        limit = simulate(LIMIT_FOLDER, budget_s)
-        if compared.target is None and budget_s is not None:
-            shorter_limits = [
-                simulate(f"{LIMIT_FOLDER}/{divisor}th", budget_s / divisor, evaluate_every_s=budget_s)
-                for divisor in BUDGET_DIVISORS
-            ]
-            limit, *methods = add_times_to_same_loss(compared.methods, [*shorter_limits, limit])
-        else:
-            limit, *methods = add_efficiencies([limit, *compared.methods], limit)
-    document = compared.model_copy(update={"limit": limit, "methods": methods})
-    write_json(folder / COMPARISON_FILE, document.model_dump(mode="json"))
+        return [*map(simulate, [*changes][share])]
 
 
 def _build_limit_experiment(experiment: Experiment, compared: Comparison) -> Experiment:

@@ -16,7 +16,8 @@ from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.launching import ranks
 from decentral.experiment.launching.netlab import NetworkLab
-from decentral.experiment.prediction.comparison import REAL_FOLDER, check_predictable, simulate_all_seeds
+from decentral.experiment.launching.simulated_seeds import simulate_after_real_runs
+from decentral.experiment.prediction.comparison import REAL_FOLDER, check_predictable
 from decentral.experiment.preparation.graph_baselines import choose_baselines
 from decentral.experiment.preparation.unused_settings import warn_unused_settings
 from decentral.experiment.report.budget_progress import show_budget_progress
@@ -65,7 +66,7 @@ def measure_speedup(
         with loaded.document.locate_errors():
             check_tuning(experiment)
     real = experiment
-    if experiment.simulates_seeds:
+    if checks := experiment.simulates_seeds:
         with loaded.document.locate_errors():
             check_predictable(experiment, tunes=tune)
         real = experiment.model_copy(update={"seeds": experiment.seeds[: experiment.real_seeds]})
@@ -75,33 +76,21 @@ def measure_speedup(
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:
-        if experiment.simulates_seeds:
+        if checks:
             folder = folder / REAL_FOLDER
             folder.mkdir(exist_ok=True)
         with _show_comparison_progress(real, world, folder, tune) as progress, omit_repeats("schedule"):
             log = ranks.choose_log_callback(world)
             with _leave_notes_to_report():
-                compare_on_ranks(
-                    world,
-                    real,
-                    folder,
-                    invocation.command,
-                    progress,
-                    traced_rounds,
-                    log,
-                    tune,
-                    simulates_pilots=experiment.simulates_seeds,
-                )
+                compare_on_ranks(world, real, folder, invocation.command, progress, traced_rounds, log, tune, checks)
+        if checks:  # the ranks that simulate read what the first has just written
+            world.job.meet("compared", call="the end of the real runs")
 
     folder = ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab, continues=continues)
-    if folder is None:
-        return None
     with configure_torch(experiment), loaded.document.locate_errors():
-        if experiment.simulates_seeds:
-            # The real runs gave the same warnings.
-            with show_activity(f"simulating {len(experiment.seeds)} seeds"), warnings.catch_warnings(action="ignore"):
-                simulate_all_seeds(experiment, folder, lambda *_: None)
-        if experiment.limit:
+        if checks:
+            simulate_after_real_runs(experiment, folder or out, reports=folder is not None)
+        elif experiment.limit and folder is not None:
             with show_activity("simulating ideal all-reduce"):
                 add_limit(experiment, folder, lambda *_: None, tune)
     return folder

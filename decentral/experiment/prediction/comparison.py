@@ -8,7 +8,7 @@ from decentral.config.networks import GRAPH
 from decentral.config.options import method_section
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.comparison.compare import compare_simulated
+from decentral.experiment.comparison.compare import WHOLE, compare_simulated
 from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.preparation.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.preparation.graph_baselines import choose_baselines
@@ -54,13 +54,16 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
     return _write(folder, measured.model_copy(update={"predicted": simulated.methods}))
 
 
-def simulate_all_seeds(experiment: Experiment, folder: Path, progress: Progress) -> Comparison:
-    """Make the folder's comparison, in virtual time as `predict_comparison` does, with the runs of `REAL_FOLDER`."""
+def simulate_all_seeds(experiment: Experiment, folder: Path, progress: Progress, share: slice = WHOLE) -> Comparison:
+    """Make the folder's comparison, in virtual time as `predict_comparison` does, with the runs of `REAL_FOLDER`.
+
+    `share` is as in `compare_simulated`.
+    """
     measured = read_comparison(folder / REAL_FOLDER / COMPARISON_FILE)
-    simulated = _simulate(experiment, measured, folder, measured.command, progress)
+    simulated = _simulate(experiment, measured, folder, measured.command, progress, share)
     methods = [
         method.model_copy(update={"real_runs": tuple(map(_move_down, real.per_seed))})
-        for method, real in zip(simulated.methods, measured.methods, strict=True)
+        for method, real in zip(simulated.methods, measured.methods[share], strict=True)
     ]
     return _write(folder, simulated.model_copy(update={"methods": methods}))
 
@@ -70,11 +73,16 @@ def _move_down(run: SeedResult) -> SeedResult:
 
 
 def _simulate(
-    experiment: Experiment, measured: Comparison, folder: Path, command: str, progress: Progress
+    experiment: Experiment,
+    measured: Comparison,
+    folder: Path,
+    command: str,
+    progress: Progress,
+    share: slice = WHOLE,
 ) -> Comparison:
     experiment = _apply_network(choose_baselines(experiment, simulated=False), measured)
     candidates = [_replace_ddp(method) for method in resolve_methods(experiment)]
-    return compare_simulated(experiment, folder, command, progress, candidates=candidates)
+    return compare_simulated(experiment, folder, command, progress, candidates=candidates, share=share)
 
 
 def _write(folder: Path, comparison: Comparison) -> Comparison:

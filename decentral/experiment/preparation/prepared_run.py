@@ -81,6 +81,7 @@ class PreparedRun:
     diagnostics: frozenset[str] = frozenset()  # names of what evaluations measure in addition
     notes: tuple[str, ...] = ()  # how the method differs from its paper, or changes the optimizer
     unsaveable: str | None = None  # the part of a user's method's state that no checkpoint can hold
+    times_merge: bool = True  # whether a run with a target or a budget ends by timing a merge of its models
 
     @property
     def nodes(self) -> int:

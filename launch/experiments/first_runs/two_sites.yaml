@@ -44,9 +44,6 @@ baselines:
   - label: tree-allreduce 16 bits             # DDP's result, on the graph's edges
     algorithm: {name: tree-allreduce, bits: 16}
     optimizer: {name: sgd, lr: 0.133, momentum: 0.9, schedule: linear}
-  - label: tree-allreduce 1 bit
-    algorithm: {name: tree-allreduce, bits: 1, every: 6}
-    optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: linear}
   - label: tree-allreduce 0.9 bits
     algorithm: {name: tree-allreduce, bits: 0.9, every: 3}
     optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: linear}
