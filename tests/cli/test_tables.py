@@ -9,6 +9,7 @@ import pytest
 from rich.text import Text
 
 from decentral.cli import bench, bench_compress, predicted_steps, trace
+from decentral.experiment.report.console import print_table
 from decentral.experiment.tracing.summary import RankSummary, TraceSummary
 from tests.cli.conftest import SMALL, Command
 from tests.experiment.report.sketches import EVERY, Sketch, Terminal, write_comparison
@@ -148,3 +149,8 @@ def test_tables_of_commands(command: str, decentral: Command, tmp_path: Path) ->
     if command.startswith("report"):  # its tables are fitted to 80 columns in a pipe too
         assert set(LONG.split()) <= set(piped.out.split())
     check_tables(piped.out, on_terminal(lambda: decentral(*command.split())))
+
+
+def test_a_table_without_rows_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    print_table(["At", "Fault"], [])
+    assert not capsys.readouterr().out

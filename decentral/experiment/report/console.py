@@ -117,7 +117,7 @@ def _print_columns(out: Console, columns: Sequence[_Column]) -> None:
 
 def _split_columns(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
     """Distribute the columns over as few tables as possible, each of which begins with the first column."""
-    groups = [[columns[0]]]
+    groups = [[first] for first in columns[:1]]  # a table without rows has no columns
     for column in columns[1:]:
         if _compute_spare_width([*groups[-1], column], width) < 0:
             groups.append([columns[0]])
