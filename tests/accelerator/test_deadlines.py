@@ -1,9 +1,8 @@
 """Deadlines and `finish_steps` hold while the host waits for the GPU, as in `loss.item()`, and not in a link.
 
-On NCCL a step returns before its transfers are done. Only waits within links had a deadline and published the rounds,
-so a loop that read its loss waited for ever for a frozen neighbor, and was never answered by one that had joined.
-
-A thread stands for the stream, and gloo for NCCL. Only the order of waiting is imitated: numbers mean nothing.
+On NCCL a step returns before its transfers are done. If only waits within links had a deadline and published the
+rounds, a loop that reads its loss would wait for ever for a frozen neighbor, or for one that has joined. A thread
+stands for the stream, and gloo for NCCL. Only the order of waiting is imitated: numbers mean nothing.
 """
 
 import os

@@ -60,7 +60,7 @@ def test_each_family_trains_under_each_launcher(
 def test_each_rank_has_one_communicator_for_its_links_and_sends_only_to_neighbors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each edge had a communicator. On the stand-in, 16 nodes stream on a hypercube, with a delay."""
+    """On the stand-in, 16 nodes stream on a hypercube, with a delay."""
     nodes = 16 if IS_ON_STAND_IN else count_ranks(4) // 2 * 2
     if IS_ON_STAND_IN:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(nodes))))

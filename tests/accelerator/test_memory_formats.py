@@ -1,7 +1,7 @@
 """Parameters keep their strides, such as those of `channels_last`, and learn what contiguous ones learn.
 
-They were made contiguous views of the flat vector: convolutions lost their format, a fused optimizer paired loaded
-moments with other weights, and experiments failed to flatten such a model.
+With contiguous views of the flat vector, convolutions would lose their format, and a fused optimizer would pair loaded
+moments with other weights.
 """
 
 import warnings

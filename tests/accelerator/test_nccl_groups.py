@@ -40,7 +40,7 @@ def test_the_stand_in_completes_a_send_only_with_its_receive(tmp_path: Path) -> 
 
 
 def test_torchs_watchdog_leaves_an_overdue_transfer_to_us() -> None:
-    """It counted from when a transfer was queued, whatever its size, and then failed all later ones."""
+    """The watchdog counts from when a transfer is queued, whatever its size, and would then fail all later ones."""
     group = StreamGroup(nccl.build_backend(GPU), lambda: nccl.create_nccl_group(HashStore(), 0, 1, GPU, 0.1))
     watch = TransferWatch(RunInfo(1, 0, 0, 1, timeout_s=3.0))  # torch looks once a second
     x = torch.ones(2, device=GPU)

@@ -29,7 +29,7 @@ class WithoutDoubles(TorchDispatchMode):
 
 
 def test_mps_is_seeded_by_the_function_that_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every gradient failed, since `torch.mps` has no `manual_seed_all`."""
+    """`torch.mps` has no `manual_seed_all`."""
     seeds: list[int] = []
     monkeypatch.setattr(torch.mps, "manual_seed", seeds.append)
     with torch.random.fork_rng(devices=[]):
@@ -48,7 +48,7 @@ def test_norms_are_summed_in_float64_without_such_a_tensor(dtype: torch.dtype) -
 
 
 def test_recurrent_layers_get_gradients_of_samples_without_cudnn() -> None:
-    """Its kernels have no rule for vmap, so a GRU passed the trial on the CPU and failed on a GPU."""
+    """cuDNN's kernels have no rule for vmap, which a trial on the CPU does not show."""
     layer, enabled = nn.GRU(2, 3, batch_first=True), []
     layer.register_forward_pre_hook(lambda *_: enabled.append(torch.backends.cudnn.enabled))
     differentiate_samples(layer, lambda outputs, _: outputs[0].sum(), torch.ones(4, 5, 2), torch.ones(4))
@@ -57,7 +57,7 @@ def test_recurrent_layers_get_gradients_of_samples_without_cudnn() -> None:
 
 
 def test_the_clock_of_compare_waits_for_the_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It timed how fast the host queues steps. Here that takes no time, and the GPU a second for each."""
+    """Here the host queues steps in no time, and the GPU takes a second for each."""
     clock, waits = {"host": 0.0, "gpu": 0.0}, []
 
     def synchronize(device: torch.device) -> None:

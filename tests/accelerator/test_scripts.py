@@ -50,14 +50,14 @@ def test_a_script_that_is_too_late_for_the_launch_order_is_refused(launcher: str
 
 @pytest.mark.gpu
 def test_a_script_averages_with_its_neighbor(tmp_path: Path) -> None:
-    """Where Triton cannot compile, as on the stand-in, a model of bfloat16 failed in its first step."""
+    """A model of bfloat16 must also train where Triton cannot compile, as on the stand-in."""
     output = run_job(f"{CASES} gossip stream_beside_a_graph", 2, tmp_path)
     assert ("Triton's kernels cannot run" in output) == IS_ON_STAND_IN
 
 
 @pytest.mark.gpu
 def test_scheduled_streams_have_the_same_bits_on_any_devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a node on the CPU and one on a GPU, each waited for the merge's sums in another group."""
+    """A node on the CPU and one on a GPU must wait for the merge's sums in the same group."""
     if IS_ON_STAND_IN:
         monkeypatch.setenv("TRITON_INTERPRET", "1")
     assert "Triton's kernels cannot run" not in run_job(f"{CASES} stream_on_a_schedule", 2, tmp_path)
@@ -65,7 +65,7 @@ def test_scheduled_streams_have_the_same_bits_on_any_devices(tmp_path: Path, mon
 
 @pytest.mark.stand_in
 def test_every_method_trains_with_the_gpu_as_the_default_device(tmp_path: Path) -> None:
-    """Buffers for main memory named no device, and so were made on the GPU."""
+    """A buffer for main memory that names no device would be made on the GPU."""
     run_job(f"{CASES} train_by_every_method", 3, tmp_path)
 
 
@@ -76,7 +76,7 @@ def test_streams_wait_for_the_gpu_as_often_as_the_manual_says(tmp_path: Path) ->
 
 @pytest.mark.gpu
 def test_a_node_that_returns_gets_new_page_locks(tmp_path: Path) -> None:
-    """Its old frames were unmapped while locked. New ones at their addresses were read from the old pages."""
+    """If its old frames were unmapped while locked, new ones at their addresses would be read from the old pages."""
     run_job(f"{CASES} die_and_return", 2, tmp_path, "supervise")
     assert (tmp_path / "last-step").is_symlink()
     assert not IS_ON_STAND_IN or read_records("unlock")
@@ -84,7 +84,7 @@ def test_a_node_that_returns_gets_new_page_locks(tmp_path: Path) -> None:
 
 @pytest.mark.stand_in
 def test_streams_keep_their_state_and_checkpoints_off_the_gpu(tmp_path: Path) -> None:
-    """DDP has 10 and 20 bytes a parameter there; `streaming` had 32 with either dtype."""
+    """For comparison, DDP has 10 and 20 bytes a parameter there."""
     output = run_job("-m tests.accelerator.device_memory", 2, tmp_path)
     peaks = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
     assert 12 < peaks["bfloat16"] <= 13

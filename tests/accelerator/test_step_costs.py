@@ -19,7 +19,6 @@ JOBS = {
 def test_a_step_begins_at_most_a_thousand_kernels_and_never_waits(
     ranks: int, options: str, most_bytes: dict[str, float], tmp_path: Path
 ) -> None:
-    """`dsgd` began 20,000, and the host waited whenever it was two pieces ahead of the GPU."""
     output = run_job(f"-m tests.accelerator.step_costs {options} --methods {' '.join(most_bytes)}", ranks, tmp_path)
     found = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
     assert found.keys() == most_bytes.keys()

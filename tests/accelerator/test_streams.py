@@ -80,7 +80,6 @@ def test_fragments_on_a_fixed_schedule_neither_race_nor_make_the_host_wait(case:
 
 
 def test_gathers_go_over_nccl_without_races() -> None:
-    """They went through main memory, whatever the ranks had."""
 
     def work(world: World) -> tuple[frozenset[str], list[float], WatchedGPU]:
         with on_watched_gpu(world.rank) as gpu:

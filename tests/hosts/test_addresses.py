@@ -1,6 +1,6 @@
 """Hosts link over the address at which they have met, although the first one of their interface leads nowhere.
 
-The address was reduced to its interface, of which gloo took the first: "node 1 at 192.168.2.10 could not connect".
+Given only an interface, gloo takes its first address.
 """
 
 import sys

@@ -116,7 +116,7 @@ def test_a_host_joins_an_experiment_by_the_address_of_any_member(create_hosts: C
 
 
 def test_after_the_first_host_was_away_all_have_one_count_of_steps_again(create_hosts: CreateHosts) -> None:
-    """The others had given up its store for good. They then stood still for two thirds of each later epoch."""
+    """The others must not give up its store for good, or they would stand still for much of each later epoch."""
     hosts = create_hosts(3)
     hosts.write("train.py", SCRIPT)
     commands = hosts.start_ranks(SUPERVISE, **VARIABLES, STEPS="25", EPOCHS="12", STEP_S="0.2", RATE="0.06")

@@ -1,4 +1,4 @@
-"""A rank's memory stays flat. With `survive`, release 4489214 grew by 160 bytes for each round and link."""
+"""A rank's memory stays flat, also with `survive`."""
 
 import subprocess
 import sys

@@ -93,7 +93,7 @@ def assert_whole(hosts: Hosts, which: Sequence[int], rounds: Sequence[int], dece
 def test_a_job_resumes_to_the_same_bits_on_hosts_in_another_order(
     hosts: Hosts, decentral: RunCommand, tmp_path: Path, survive: bool
 ) -> None:
-    """Only the first host had manifests under survive; and each rank looked for its files on its own disk alone."""
+    """A rank's files and the manifest may be on another host's disk."""
     settings = options("checkpoint={every: 10, keep: 2}", f"transport.survive={survive}")
     finish(hosts.start_ranks([*TRAIN, *settings, "-s", "rounds=40", "--out", "run"]))
     for host in range(3):
@@ -142,7 +142,6 @@ def test_a_new_run_keeps_nothing_of_the_one_before_on_any_host(hosts: Hosts) -> 
 def test_the_others_have_the_whole_record_if_rank_0_is_killed(
     hosts: Hosts, decentral: RunCommand, restarts: int
 ) -> None:
-    """The next checkpoint ended the job; without one, host 0 gave an early accuracy as the final one."""
     settings = options("rounds=150", "evaluate_every=50", "checkpoint.every=15", "least_gradient_s=0.2")
     commands = hosts.start_ranks([*TRAIN, *settings, "-s", f"transport.restarts={restarts}", "--out", "run"])
     wait_until(commands, lambda: list_checkpoints(hosts, 0))
@@ -162,7 +161,7 @@ def test_the_others_have_the_whole_record_if_rank_0_is_killed(
 
 @pytest.mark.parametrize("algorithm", ["gradient-tracking", "ad-psgd"])
 def test_signals_make_checkpoints_and_sigterm_ends_only_the_hosts_that_get_it(hosts: Hosts, algorithm: str) -> None:
-    """SIGUSR1 killed all ranks, since Slurm sends it to every process; and SIGTERM left no checkpoint."""
+    """Slurm sends SIGUSR1 to every process."""
     command = [*TRAIN, *ENDLESS, *options(f"algorithm={algorithm}", "least_gradient_s=0.05"), "--out", "run"]
     commands = hosts.start_ranks(command)
     wait_until(commands, lambda: all(read_rows(hosts, host) for host in range(3)))
@@ -197,7 +196,6 @@ def test_checkpoints_by_time_go_on_without_rank_0(hosts: Hosts) -> None:
 
 
 def test_torchrun_does_not_succeed_if_no_node_has_finished(create_hosts: Callable[[int], Hosts]) -> None:
-    """Its supervisor said that the others went on, and ended with code 0."""
     (hosts := create_hosts(2)).write("e.yaml", FILE)
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--nnodes=2", f"--master-addr={hosts.get_address(0)}")
     train = (

@@ -26,7 +26,7 @@ def test_the_callback_changes_the_gradient_before_its_first_use(use: Callable[[t
 
 
 def test_compiling_is_no_use_but_compiled_code_is() -> None:
-    """A rank that compiled anew between two passes of a step began an average that the others did not expect."""
+    """A rank that compiles anew between two passes of a step must not begin an average that no other expects."""
     weight = torch.ones(1, requires_grad=True)
     weight.sum().backward()
     watch = GradientWatch(lambda: weight.grad.mul_(10))

@@ -75,7 +75,7 @@ for method in vars(torch.optim.Optimizer).values():
 
 @pytest.mark.long
 def test_a_program_of_the_user_keeps_torch_as_it_is() -> None:
-    """Importing the package once patched torch.optim in every program; only the command line may do that."""
+    """Only the command line may patch torch.optim; importing the package must not."""
     done = subprocess.run([sys.executable, "-c", USER_PROGRAM], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
 

@@ -57,7 +57,7 @@ topology: ./annotated.py
 
 
 def test_annotations_need_not_be_evaluable(decentral: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under Python 3.14, `inspect.signature` evaluated them, and raised a NameError."""
+    """Under Python 3.14, `inspect.signature` evaluates them by default, which can raise a NameError."""
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "annotated.py").write_text(DEFERRED + OWN)
     (tmp_path / "annotated.yaml").write_text(EXPERIMENT)

@@ -48,7 +48,7 @@ SYSTEMS = [(imitate_conda, "shared memory"), (imitate_macos, "gloo"), (forbid_me
 def test_gossip_takes_the_link_that_the_system_has(
     imitate: Imitate, expected: str, survive: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under conda's Python nothing started, for lack of `F_SEAL_SHRINK`; on macOS, a listener was opened in vain."""
+    """Conda's Python lacks `F_SEAL_SHRINK`, and on macOS a listener would be opened in vain."""
     imitate(monkeypatch)
     problem = Quadratics.draw(3, noisy_rounds=ROUNDS)
     algorithm = built("dsgd", CASES["dsgd"]["atc"], OPTIMIZERS["momentum"])
@@ -92,7 +92,7 @@ def test_shared_memory_is_refused_where_there_is_none(monkeypatch: pytest.Monkey
 
 
 def test_no_module_uses_a_name_that_condas_python_lacks() -> None:
-    """The network lab called `os.pidfd_open`; tests of it need root, so its source is read."""
+    """The source is read, since tests of some modules, such as the network lab, need root."""
     sources = {path: path.read_text() for folder in ("decentral", "launch") for path in (ROOT / folder).rglob("*.py")}
     uses = [
         f"{path.name}: {ast.unparse(node)}"
@@ -108,7 +108,7 @@ def test_no_module_uses_a_name_that_condas_python_lacks() -> None:
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_a_killed_rank_comes_back(jobs: Jobs) -> None:
-    """Without shared memory a node could not come back, since its new links began with a pool of shared frames."""
+    """Without shared memory, its new links cannot begin with a pool of shared frames."""
     variables = imitate_in_children(imitate_macos, jobs.folder)
     process = jobs.start(sys.executable, *TRAIN, "-s", "transport.restarts=1", **variables)
     jobs.kill(1)

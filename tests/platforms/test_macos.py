@@ -16,7 +16,7 @@ from decentral.runtime.transport.tcp import listener
 
 
 def test_an_idle_connection_is_kept_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The option has another name there, so the first packet came after two hours, too late for routers."""
+    """The option has another name there. Without it the first packet comes after two hours, too late for routers."""
     if hasattr(socket, "TCP_KEEPIDLE"):
         monkeypatch.setattr(socket, "TCP_KEEPALIVE", socket.TCP_KEEPIDLE, raising=False)
         monkeypatch.delattr(socket, "TCP_KEEPIDLE")
@@ -26,7 +26,7 @@ def test_an_idle_connection_is_kept_alive(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_data_that_cannot_be_pickled_is_loaded_without_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers are spawned there, so a lambda in a transform ended the run with a PicklingError."""
+    """Workers are spawned there, so a lambda in a transform would raise a PicklingError."""
 
     class Squares:
         def __getitem__(self, index: int) -> tuple[int, int]:
@@ -48,7 +48,6 @@ def test_other_data_is_loaded_by_spawned_workers(monkeypatch: pytest.MonkeyPatch
 
 
 def test_the_file_limit_rises_if_the_hard_one_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It stayed at 256."""
     limits = [(256, resource.RLIM_INFINITY)]
 
     def set_limit(_: int, limit: tuple[int, int]) -> None:
@@ -63,7 +62,7 @@ def test_the_file_limit_rises_if_the_hard_one_is_refused(monkeypatch: pytest.Mon
 
 
 def test_a_signal_that_cannot_be_forwarded_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Without /proc, a request for a checkpoint was dropped in silence."""
+    """Without /proc, a request for a checkpoint cannot be forwarded."""
     monkeypatch.setattr(torchrun, "Path", lambda path: tmp_path / path.lstrip("/"))
     with pytest.warns(UserWarning, match="SIGUSR1 cannot be forwarded"):
         torchrun.forward_signal(signal.SIGUSR1, None)

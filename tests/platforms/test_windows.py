@@ -20,7 +20,7 @@ AS_WINDOWS = "import runpy, sys; sys.platform = 'win32'; sys.modules.update(fcnt
     ],
 )
 def test_windows_gets_one_line(program: str) -> None:
-    """`import fcntl` gave a traceback."""
+    """`import fcntl` would give a traceback there."""
     done = subprocess.run([sys.executable, "-c", f"{AS_WINDOWS}; {program}"], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "decentral: found Windows; required: Linux or macOS; install decentral in WSL 2\n"

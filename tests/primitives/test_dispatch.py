@@ -29,7 +29,7 @@ print("triton" in sys.modules)
 
 
 def test_a_gpu_does_without_kernels_that_cannot_be_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Triton was taken whenever it was installed, and raised in the first step if there was no C compiler."""
+    """Triton may be installed without a C compiler, and would then raise in the first step."""
     kernels = SimpleNamespace(launch_fixed_kernels=Mock(side_effect=RuntimeError("Failed to find\nC compiler.")))
     monkeypatch.setitem(sys.modules, "decentral.primitives.kernels.trial", kernels)
     x = SimpleNamespace(is_cuda=True, is_cpu=False, is_meta=False, device=torch.device("meta"))

@@ -92,8 +92,11 @@ def test_differences_of_16_bits_are_what_torch_computes(dtype: torch.dtype, narr
 
 
 def test_a_write_is_seen() -> None:
-    """numba writes past torch. A payload mixed in place between Post and Collect went unnoticed, and so did a model
-    that was moved before its gradient: both are found by torch's count of writes."""
+    """numba writes past torch's count of writes.
+
+    That count reveals a payload that is mixed in place between Post and Collect, and a model that is moved before its
+    gradient.
+    """
     out = torch.zeros(3)
     before = out._version
     weighted_sum({0: 0.5, 1: 0.5}, {0: out, 1: torch.ones(3)}, out=out)

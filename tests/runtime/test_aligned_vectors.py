@@ -1,6 +1,6 @@
-"""One scalar before the other parameters, as in CLIP, made all of them copies on an accelerator: 8 bytes a weight.
+"""One scalar before the other parameters, as in CLIP, must not make all of them copies on an accelerator.
 
-Here the CPU is told to need alignment.
+That would cost 8 bytes a weight. Here the CPU is told to need alignment.
 """
 
 from copy import deepcopy

@@ -1,4 +1,4 @@
-"""An error in a background thread ended only that thread, and the job then waited for it."""
+"""An error in a background thread must not end only that thread, or the job would wait for it."""
 
 import errno
 import subprocess
@@ -134,7 +134,7 @@ def test_a_rank_ends_with_a_thread_that_the_others_wait_for(tmp_path: Path) -> N
 
 
 def test_a_lane_stops_before_another_closes_its_mpi_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The closing lane tested and freed requests that the waiting lane still polled, which MPI forbids."""
+    """MPI forbids one lane to test and free requests that another still polls."""
     is_polling = threading.Event()
     lane_stops = threading.Event()
     calls_beside_lane = []

@@ -30,22 +30,21 @@ def test_a_false_rumor_of_the_majority_does_not_make_a_minority_the_job() -> Non
 
 
 def test_a_node_that_comes_back_skips_the_loops_that_a_resumed_job_skips() -> None:
-    """It started a segment in such a loop, stayed one loop behind the others, and hung at the end."""
+    """If it started a segment in such a loop, it would stay one loop behind the others and hang at the end."""
     assert run_schedule(828)["returns"] == 1
 
 
 def test_a_node_that_is_a_loop_ahead_comes_back_in_that_loop() -> None:
-    """It took the end of the others' loop for that of its own, finished a loop early, and left them hanging."""
+    """If it took the end of the others' loop for that of its own, it would finish early and leave them hanging."""
     assert run_schedule(620)["yields"] == 1
 
 
 def test_no_stream_waits_for_a_node_that_hangs_before_its_first_step() -> None:
-    """The others stood at the end of their first loop for a hundred times as long as they had trained."""
     assert run_schedule(1568)["stalls"] == 1
 
 
 def test_a_majority_that_has_saved_stays_the_job_if_it_becomes_a_half() -> None:
-    """One of its three nodes rebooted after the save. The other two nodes then asked first, and saved as the job."""
+    """One of its three nodes reboots after the save, and the two nodes outside the majority then ask first."""
     assert run_schedule(1767)["rescues"] == 0
 
 

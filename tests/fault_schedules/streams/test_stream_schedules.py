@@ -33,7 +33,7 @@ def test_more_schedules_hold(first: int) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1798280947626241, 1798280947626305])
 def test_an_owner_copies_in_16_bits(seed: int) -> None:
-    """It had copied offers of 1 bit, made up only a part of its standstill, and pulled its neighbors back."""
+    """With offers of 1 bit it would make up only a part of its standstill, and pull its neighbors back."""
     run_schedule(seed)
 
 
@@ -92,7 +92,7 @@ def test_the_printed_command_replays_a_failure(
 
 @pytest.mark.long
 def test_the_step_under_way_at_a_slow_node_is_no_standstill() -> None:
-    """With a late start and a short evaluation it added up to one, and the node copied."""
+    """Together with a late start and a short evaluation, it could add up to one and make the node copy."""
     run_schedule(1798281742062246)
 
 

@@ -44,7 +44,7 @@ def report_steps(total: JobStep, steps: int) -> None:
 
 
 def test_a_far_rank_reports_while_a_near_one_keeps_stepping(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All ranks added to one signed key, by compare-and-set. The far rank lost until the near one had finished."""
+    """If all ranks added to one key by compare-and-set, the far rank would lose until the near one had finished."""
     monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
     server = host_store(StoreAddress(LOOPBACK, LOOPBACK), 30)
     client: Any = FarClient(server.clone())

@@ -80,7 +80,7 @@ def test_over_gloo_ddp_averages_itself() -> None:
 
 
 def test_any_error_of_the_thread_reaches_the_backward_pass() -> None:
-    """Only a broken link did. After another error, the rank stepped with its own gradient."""
+    """Otherwise the rank would step with its own gradient."""
 
     def work(world: World) -> None:
         averager = build_averager(world)

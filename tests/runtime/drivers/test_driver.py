@@ -90,9 +90,7 @@ def test_awaiting_anything_else_fails_at_once(
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_each_allowed_effect_is_named_once(driver: Callable[[], Driver]) -> None:
-    """A dataclass with slots is made twice, and the first class stays among Effect's subclasses until a collection:
-    the message listed `AllReduce, AllReduce, Collect, Collect, ...`.
-    """
+    """A dataclass with slots is made twice, and the first class stays among Effect's subclasses until a collection."""
 
     async def step() -> Tensor:
         await asyncio.sleep(0)

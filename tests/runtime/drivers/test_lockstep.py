@@ -216,9 +216,7 @@ def test_an_all_reduce_that_one_node_leaves_out_is_a_deadlock() -> None:
 
 
 def test_exchanges_of_different_places_do_not_match() -> None:
-    """Symptom: node 0's second exchange met node 1's first here, and the frames of a real run refused each other, for
-    their headers name round and place. The oracle counts as they do.
-    """
+    """The headers of real frames name round and place, so node 0's second exchange must not meet node 1's first."""
 
     async def step(node: int) -> Tensor:
         if node == 0:
@@ -241,9 +239,7 @@ def test_all_reduce_against_exchange_is_a_deadlock() -> None:
     "other", [torch.zeros(3), torch.zeros(1, 2), torch.zeros(2, dtype=torch.float64), torch.zeros(2, dtype=torch.int32)]
 )
 def test_an_exchange_of_unlike_payloads_is_refused(other: Tensor) -> None:
-    """Symptom: an algorithm whose payload depends on the node ran here and killed the first real process, since gloo
-    ends a receiver whose buffer is too small. What the wire cannot carry, the oracle must not accept.
-    """
+    """gloo ends a receiver whose buffer is too small. The oracle must not accept what the wire cannot carry."""
 
     async def step(node: int) -> Tensor:
         await Exchange(both_ways((other if node else torch.zeros(2),), (1 - node,)))
@@ -405,7 +401,7 @@ def test_payloads_for_neighbors_that_are_unlike_are_refused() -> None:
 
 
 def test_rows_of_one_array_may_be_mixed_in_place() -> None:
-    """torch counts writes by the whole array: a row was taken for changed when another was mixed."""
+    """torch counts writes by the whole array, so a row looks changed when another is mixed."""
     X, before = (torch.arange(6.0).reshape(3, 2) for _ in range(2))
 
     async def step(node: int) -> Tensor:

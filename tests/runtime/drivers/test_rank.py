@@ -64,8 +64,9 @@ async def conversation(node: int, nodes: int, neighbors: tuple[int, ...], heard:
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS.keys())
 @pytest.mark.long_except("pair", "star")
 def test_ranks_hear_what_the_oracle_hears_bit_for_bit(graph: nx.Graph) -> None:
-    """Several posts may be under way on one link, and collected in any order. Symptom of a driver that waited for the
-    oldest transfer of the link whichever ticket was named: it read a frame that had not arrived, and refused it.
+    """Several posts may be under way on one link, and collected in any order.
+
+    A driver that always waited for the link's oldest transfer would read a frame that has not arrived.
     """
     nodes, rounds = len(graph), 3
 
@@ -171,9 +172,10 @@ def test_a_silent_neighbor_is_waited_for_once_and_costs_its_own_link_only() -> N
 
 @pytest.mark.skipif(torch.__version__.startswith("2.8."), reason="gloo of torch 2.8 has only the timeout of a group")
 def test_an_all_reduce_that_one_node_leaves_out_ends_within_the_timeout() -> None:
-    """Symptom: the wait ended after timeout_s, but the node hung for a minute more when it closed its driver. gloo's
-    operation itself ran on until the group's own timeout, which is the one to connect, and a group waits for its
-    operations when it is destroyed. So closing belongs to what must be quick.
+    """Closing the driver must be quick too.
+
+    gloo's operation runs on until the group's own timeout, which is the one to connect, and a group waits for its
+    operations when it is destroyed.
     """
     done = Event()
 

@@ -13,7 +13,7 @@ from decentral.runtime.coordination.reports import Reports
 
 @pytest.mark.parametrize(("error", "is_shown"), [(DistNetworkError("gone"), False), (RuntimeError("a mistake"), True)])
 def test_only_a_lost_store_is_passed_over(error: Exception, is_shown: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread took any RuntimeError, such as torch's for a wrong shape, for a lost store, and fell silent."""
+    """A RuntimeError need not mean a lost store: torch also raises one for a wrong shape."""
     shown: list[BaseException | None] = []
     failed_threads: Queue[threading.Thread] = Queue()
     monkeypatch.setattr(vital_threads, "_end_process", shown.append)

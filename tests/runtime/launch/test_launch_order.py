@@ -1,4 +1,4 @@
-"""Importing the package set NCCL's launch order for everybody, which crashed all jobs on ROCm 7.0 to 7.2."""
+"""Importing the package must not set NCCL's launch order, which crashes jobs on ROCm 7.0 to 7.2."""
 
 import os
 import subprocess

@@ -29,7 +29,7 @@ def test_too_few_files_for_the_ranks_are_named(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_variables_for_children_do_not_stay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once they did: a later command of this process took itself for a rank of ours, and printed no error."""
+    """Otherwise a later command of this process would take itself for a rank of ours, and print no error."""
     monkeypatch.setenv("OWN", "before")
     monkeypatch.delenv("NEW", raising=False)
     with use_environment({"OWN": "within", "NEW": "1"}):

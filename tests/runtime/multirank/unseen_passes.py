@@ -1,7 +1,7 @@
 """Loops whose forward passes no hook reports, as those of a model that is compiled after `wrap`.
 
-Their gradients were averaged only in `step()`, after clipping and after GradScaler's check, so that the copies of a
-node parted. Each loop here must give the weights that it gives when its passes are seen. `test_replicas` runs them.
+If their gradients were averaged only in `step()`, after clipping and after GradScaler's check, the copies of a node
+would part. Each loop here must give the weights that it gives when its passes are seen. `test_replicas` runs them.
 """
 
 from collections.abc import Callable, Iterable

@@ -136,7 +136,7 @@ def test_a_deadlock_names_who_waits_and_since_when() -> None:
 
 
 def test_a_letter_to_a_node_that_is_down_for_ever_never_comes() -> None:
-    """It once came at an infinite time, to which the node's clock and the run's were then set."""
+    """If it came at an infinite time, the node's clock and the run's would be set to that time."""
     driver = in_time(VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink(), outages={1: [Outages(Intervals([0.0]))]}))
 
     async def step(node: int) -> Tensor:

@@ -260,7 +260,7 @@ def test_an_optimizer_that_does_not_take_its_state_back_is_told() -> None:
 
 
 def test_tensors_go_to_the_device_of_the_fresh_state() -> None:
-    """On a GPU they once came back in main memory, and the first step failed; meta stands for the GPU here."""
+    """The meta device stands for a GPU here."""
     adam = TorchOptimizerFactory(torch.optim.Adam, {"lr": 0.1})
     state = fresh(adam)
     state.local.step(torch.ones(8))

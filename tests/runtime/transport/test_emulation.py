@@ -77,8 +77,10 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
 
 @pytest.mark.skipif(memory_domain() is None, reason="needs shared memory")
 def test_emulated_collectives_do_not_wait_for_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PowerSGD took no more steps than DDP. On two cores, gloo needed 16 ms for each of its three small all-reduces,
-    of which the emulated network needs 14 ms in all. Shared memory is fast enough, so no gloo group may be made."""
+    """On few cores, gloo can need longer for a small all-reduce than the emulated network does.
+
+    Shared memory is fast enough, so no gloo group may be made.
+    """
     monkeypatch.setattr(process_groups, "create_gloo_group", Mock(side_effect=AssertionError))
     store = torch.distributed.HashStore()
     transport = validate_sections(transport="gloo").transport  # the name that emulation gives the transport
@@ -172,7 +174,6 @@ def test_ranks_share_the_edges_of_a_graph_and_leave_no_file(monkeypatch: pytest.
 @pytest.mark.long
 @pytest.mark.processes
 def test_under_mpirun_no_method_is_faster_than_the_graphs_only_bridge_allows(tmp_path: Path) -> None:
-    """DDP took 12 steps in 0.45 s, though 12 models need 3.7 s over the only link between the halves."""
     links = [{"between": [0, 2], "rate_bit_s": "0.25mbit"}]
     rivals = ["ddp", {"name": "ddp", "compression": "low-rank"}, "allreduce", "ef21", "scaffold"]
     experiment = {

@@ -1,4 +1,4 @@
-"""A healthy link is never too slow. Deadlines assumed 100 Mbit/s, so a slower link ended a run that made progress."""
+"""A healthy link is never too slow: no deadline ends a run that makes progress."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""A guess of the secret costs scrypt, anew for each job. The store and the links once showed plain HMACs of it."""
+"""A guess of the secret costs scrypt, anew for each job. Neither the store nor the links show plain HMACs of it."""
 
 import hashlib
 import hmac

@@ -57,9 +57,7 @@ def descriptors_and_threads() -> tuple[int, int]:
 
 
 def test_what_the_dead_sent_over_shared_memory_is_read_although_they_left_something_unread() -> None:
-    """The kernel tells a reset, once, where a process ends with letters unread. Symptom: it was taken for the end, and
-    what that process had sent before was lost.
-    """
+    """The kernel reports a reset, once, if a process ends with letters unread. What it has sent can still be read."""
     ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     boxes = SharedFramePool("one"), SharedFramePool("other")
     dying, living = (SharedLink(end, box) for end, box in zip(ends, boxes, strict=True))
@@ -109,9 +107,10 @@ def test_closing_shared_memory_ends_a_wait_although_another_socket_takes_its_des
 )
 @pytest.mark.long_except("20-tcp-gloo")
 def test_nobody_there_is_told_within_the_time_to_connect(degree: int, store: str, wire: str) -> None:
-    """Links are made eight at a time. Symptom: over a TCPStore twenty absent neighbors took eight times as long as one,
-    for a wait in a store holds up every other thread that uses the same client, even one that is to set the key that
-    another node waits for. So each thread has its own, and all links share one deadline.
+    """Links are made eight at a time, and all share one deadline.
+
+    Each thread has its own client of a TCPStore. A wait in a store holds up every other thread that uses the same
+    client, even one that is to set the key that another node waits for.
     """
     timeout = timedelta(seconds=PATIENCE_S)
     rendezvous = HashStore() if store == "memory" else TCPStore("127.0.0.1", 0, is_master=True, timeout=timeout)
@@ -272,7 +271,7 @@ def test_silence_in_one_direction_is_told_in_time(wire: str, largest: int, sends
 
 
 def test_over_shared_memory_nobody_gets_ahead_of_who_reads() -> None:
-    """Symptom of a sender that waits for nothing: it takes new memory for each frame, as many as the reader is late."""
+    """A sender that never waited would take new memory for each frame by which the reader is late."""
     lock, frames = threading.Lock(), 20
     begun = [0, 0]
 

@@ -1,4 +1,4 @@
-"""No port of a job serves a process without its secret. Once, anybody could stop a job that the user had given none."""
+"""No port of a job serves a process without its secret, even if the user has given the job none."""
 
 import os
 import pwd

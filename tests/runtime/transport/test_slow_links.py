@@ -1,7 +1,7 @@
 """A large transfer gets more time than `timeout_s`, in every kind of wait.
 
-Evaluations, the host's lead over the GPU, single messages, pushes and the trees allowed `timeout_s` at any size, and so
-took a slow link for a lost neighbor. Here the slowest network carries a byte a second, so that all messages are large.
+Otherwise evaluations, the host's lead over the GPU, single messages, pushes and the trees would take a slow link for a
+lost neighbor. Here the slowest network carries a byte a second, so that all messages are large.
 """
 
 from collections.abc import Awaitable, Callable
@@ -113,7 +113,7 @@ def test_a_node_waits_for_a_large_message(kind: str) -> None:
 
 
 def test_an_exchange_gets_the_time_of_all_that_share_its_link_or_the_neighbors_uplink() -> None:
-    """A leaf of a star waited for one frame, while the center was sending a further one, and to all other leaves."""
+    """A leaf of a star waits for one frame, while the center also sends a further one, and to all other leaves."""
     graph = nx.star_graph(3)
 
     def work(world: World) -> float:

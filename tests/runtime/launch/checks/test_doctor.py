@@ -111,7 +111,7 @@ def test_what_ompi_info_says(out: str, verdict: str) -> None:
 
 
 def test_no_finding_promises_that_mpi_moves_gpu_memory() -> None:
-    """The doctor said "from GPU to GPU", but MPI links always send from main memory."""
+    """MPI links always send from main memory."""
     for output in (CUDA_AND_ULFM, NEITHER):
         assert "go through CPU memory" in [*open_mpi_findings(ProbeResult(output))][1].text
 

@@ -28,7 +28,7 @@ def imitate_accelerator(patch: pytest.MonkeyPatch, kind: str) -> None:
 
 
 def test_the_cpu_has_a_backend_beside_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Given no backend, torch made one for the accelerator alone: "No backend type associated with device type cpu"."""
+    """Given no backend, torch makes one for the accelerator alone."""
     imitate_accelerator(monkeypatch, "mps")
     with closing(DefaultGroup(World.single_rank(Transport()))):
         dist.all_reduce(x := torch.ones(1))
@@ -63,7 +63,7 @@ def test_gloo_has_another_name_only_at_another_address_than_the_first(monkeypatc
 
 @pytest.mark.parametrize("entry", [None, object(), 0])
 def test_an_entry_of_sys_modules_need_not_be_a_module(monkeypatch: pytest.MonkeyPatch, entry: object) -> None:
-    """None, which blocks an import, raised a TypeError in `vars`."""
+    """An entry of None blocks an import, and `vars` raises a TypeError for it."""
     monkeypatch.setitem(sys.modules, "blocked_package", entry)
     monkeypatch.setitem(sys.modules, "IPython", None)
     assert not is_notebook()
@@ -73,7 +73,7 @@ def test_an_entry_of_sys_modules_need_not_be_a_module(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("leaves", ["a session", "a group", "nothing"])
 def test_what_a_test_leaves_does_not_reach_the_next(leaves: str) -> None:
-    """One test that failed before its `shutdown` made some eighty later ones fail."""
+    """A test may fail before its `shutdown`."""
     assert not dist.is_initialized()
     assert not has_session()
     if leaves == "a session":
@@ -103,7 +103,7 @@ for step in range(3):
 
 @pytest.mark.processes
 def test_the_timeout_of_init_reaches_the_hook(tmp_path: Path) -> None:
-    """The default group had torch's 30 minutes, for which a rank waited in silence."""
+    """With torch's default, a rank would wait in silence for 30 minutes."""
     (tmp_path / "script.py").write_text(HOOKED)
     code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", "2", "script.py")
     assert code == 4
@@ -111,7 +111,7 @@ def test_the_timeout_of_init_reaches_the_hook(tmp_path: Path) -> None:
 
 
 def test_a_nodes_group_outlasts_a_healthy_sync() -> None:
-    """It had the bare `timeout_s`, although its collectives queue behind links that may take longer."""
+    """Its collectives queue behind links that may take longer than `timeout_s`."""
     decentral.init(timeout_s=60)
     groups = dist.group.WORLD, decentral.node_mesh().get_group()
     default_s, node_s = (group._get_backend(torch.device("cpu")).options._timeout.total_seconds() for group in groups)  # type: ignore[union-attr]

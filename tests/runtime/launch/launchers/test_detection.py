@@ -252,7 +252,7 @@ def test_a_rendezvous_as_torch_takes_it() -> None:
     ],
 )
 def test_one_rank_speaks_for_its_job(environment: Mapping[str, str], expected: bool) -> None:
-    """Under mpirun and srun RANK is not set, and every rank once printed each warning and its own JSON document."""
+    """Under mpirun and srun RANK is not set, yet only one rank may print the warnings and the JSON document."""
     assert is_first_rank(environment) is expected
 
 
@@ -272,7 +272,7 @@ def test_without_the_decisive_variables_no_launcher_is_found(name: str) -> None:
 
 
 def test_a_simulation_needs_no_complete_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Symptom: with a RANK that an earlier job had left in the shell, `decentral simulate` advised to use --nproc."""
+    """An earlier job may have left a RANK in the shell."""
     monkeypatch.setenv("RANK", "0")
     monkeypatch.delenv("MASTER_ADDR", raising=False)
     assert resolve_own_device("cpu").type == "cpu"

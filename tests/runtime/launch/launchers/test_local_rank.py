@@ -1,4 +1,4 @@
-"""A local rank that the launcher's own variables lacked counted as 0, so all ranks of a host took its first GPU."""
+"""Each rank of a host takes its own GPU, also if the launcher's own variables lack the local rank."""
 
 import os
 import subprocess

@@ -57,7 +57,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_library_is_the_launchers(
     site: Path, launcher: dict[str, str], parent: str, path: str, modules: str, expected: str | None
 ) -> None:
-    """Under MPICH's mpiexec each rank was a job of its own, since mpi4py loaded the extra's Open MPI."""
+    """If mpi4py loaded the extra's Open MPI under MPICH's mpiexec, each rank would be a job of its own."""
     environment = launcher | {
         "PATH": os.pathsep.join(str(site / name / "bin") for name in path.split()),
         "LD_LIBRARY_PATH": os.pathsep.join(str(site / folder) for folder in modules.split()),

@@ -90,7 +90,7 @@ def test_the_variables_that_tell_of_ranks() -> None:
 
 
 def test_a_script_refuses_separate_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It warned, and each process then trained alone and wrote the same files."""
+    """Each process would train alone and write the same files."""
     monkeypatch.setenv("FLUX_TASK_RANK", "0")
     monkeypatch.setenv("FLUX_JOB_SIZE", "4")
     with pytest.raises(ConfigError, match="put `env -u FLUX_JOB_SIZE -u FLUX_TASK_RANK` before the command"):

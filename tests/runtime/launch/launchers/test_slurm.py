@@ -128,7 +128,7 @@ def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_nex
 def test_a_run_with_loader_workers_reaches_its_time_limit_twice_and_ends_with_the_bits_of_a_whole_run(
     slurm: SlurmLab, decentral: Command, tmp_path: Path, launcher: str
 ) -> None:
-    """The signal ended the workers, and with them the ranks, before the checkpoint."""
+    """The signal must not end the workers, and with them the ranks, before the checkpoint."""
     write_experiment_with_workers(tmp_path)
     script = write_script(decentral, launcher, *ENDLESS)
     checkpoints = CheckpointStore(tmp_path / "run")
@@ -157,7 +157,7 @@ def test_a_run_with_loader_workers_reaches_its_time_limit_twice_and_ends_with_th
 def test_with_survive_a_job_longer_than_its_time_limit_is_requeued_and_finishes(
     slurm: SlurmLab, decentral: Command, small: Path, launcher: str, warn: Callable[[SlurmLab, str], None], rounds: int
 ) -> None:
-    """The warning before the limit killed all ranks, and a requeued job began anew."""
+    """The ranks must outlive the warning before the limit, and the requeued job must resume."""
     settings = ("transport.survive=true", f"rounds={rounds}", "evaluate_every=100", "least_gradient_s=0.04")
     folder, script = small.parent, write_script(decentral, launcher, *(f"-s{setting}" for setting in settings))
     job = slurm.submit("--time=30", script, cwd=folder)

@@ -1,4 +1,4 @@
-"""torch's store once answered anybody, so that another user of the machine could erase keys and stall a job."""
+"""torch's store answers anybody. Without a gate, another user of the machine could erase keys and stall a job."""
 
 import os
 import socket

@@ -183,7 +183,7 @@ def test_a_job_requests_a_gpu_for_each_rank(tmp_path: Path, launcher: str, gpu: 
 def test_a_job_requests_cores_for_all_work_of_a_rank(
     tmp_path: Path, launcher: str, more: dict[str, Any], cpus: int
 ) -> None:
-    """A rank on a GPU got one core, for its computing thread, NCCL's threads and its data workers together."""
+    """A rank on a GPU needs cores for its computing thread, NCCL's threads and its data workers."""
     gpu = {"gpu": "H100"} if launcher == "skypilot" and "gpus_per_host" in more else {}
     text = next(iter(rendered(tmp_path, launcher, threads=1, **more, **gpu).files.values()))
     ranks = 1 if launcher == "slurm-srun" else 2

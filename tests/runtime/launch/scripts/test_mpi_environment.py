@@ -1,4 +1,4 @@
-"""What ranks on other hosts get from a job script. It once forwarded nothing, and then every access token."""
+"""Ranks on other hosts get the job's variables from a job script, but no access token that the user has not named."""
 
 import os
 import stat

@@ -53,7 +53,7 @@ def test_a_damaged_file_and_a_folder_that_cannot_be_written_are_told() -> None:
 
 
 def test_a_job_does_not_yield_to_itself_through_a_host_that_it_has_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rebooted host was called while it joined. Its note of that reached the job, and all members gave the job up."""
+    """A rebooted host is called while it joins. Its note of that must not make the members give the job up."""
     monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
     monkeypatch.setattr(job_store, "REPORT_EVERY_S", 0.02)
     member, rebooted = (JobStore(Place(LOOPBACK), 30) for _ in range(2))

@@ -1,4 +1,4 @@
-"""A supervisor once led any user of its host into the store of the script, which is on the first host."""
+"""A supervisor leads only its own user into the store of the script, which is on the first host."""
 
 import socket
 import sys

@@ -53,7 +53,7 @@ def test_a_frame_is_locked_once_and_unlocked_at_the_end(runtime: Runtime) -> Non
 
 
 def test_a_frame_is_unlocked_just_before_it_is_unmapped(runtime: Runtime) -> None:
-    """A lost neighbor's frames stayed locked, and new frames at their addresses were read from the old pages."""
+    """If a lost neighbor's frames stayed locked, new frames at their addresses would be read from the old pages."""
     staging = PinnedMemory()
     for _ in range(2):
         mapping = mmap.mmap(-1, 4096)

@@ -117,7 +117,7 @@ def test_the_side_waits_for_the_computation_and_the_computation_for_a_mark(monke
 
 @IGNORE_NOTICES_OF_METHODS
 def test_only_a_method_with_exchanges_gets_links_of_nccl() -> None:
-    """Centralized methods connected links that they never used, and tokens were refused only in their first step."""
+    """Centralized methods never use such links, and tokens must be refused before their first step."""
 
     def work(session: Session) -> list[bool]:
         with pytest.raises(ConfigError, match="NCCL receives only from a specified rank"):

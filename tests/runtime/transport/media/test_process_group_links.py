@@ -226,7 +226,7 @@ def test_a_header_is_checked_once_it_is_there_and_names_its_own_round() -> None:
 
 @pytest.mark.parametrize("senders", [(0, 1), (1,)], ids=["both ways", "one way"])
 def test_the_host_runs_two_rounds_ahead_and_no_further(senders: tuple[int, ...]) -> None:
-    """The limit counted exchanges, so the host waited within each step that had more than three."""
+    """The limit counts rounds. If it counted exchanges, the host would wait within a step that has many."""
 
     def work(world: World) -> None:
         side = LateSide()

@@ -105,8 +105,9 @@ def perform(driver: RankDriver, *effects: Effect[Any], round: int = 0) -> list[A
 
 @pytest.mark.parametrize("wire", WIRES)
 def test_a_vector_that_is_sent_and_not_mixed_may_change_at_once(wire: str) -> None:
-    """Over shared memory x is sent from where it lies. Symptom of a Mix that left it there since nothing came to be
-    added: the node changed it in its next step, while the receiver, which was late, had yet to read it.
+    """Over shared memory x is sent from where it lies.
+
+    A Mix must not leave it there, even with nothing to add: the node may change it before a late receiver reads it.
     """
     rounds, changed = 6, [Event() for _ in range(6)]
 
@@ -195,7 +196,7 @@ def test_what_cannot_be_sent_is_refused_before_it_hangs() -> None:
 
 @pytest.mark.parametrize("wire", WIRES)
 def test_a_part_of_a_vector_may_be_posted_while_another_changes(wire: str) -> None:
-    """torch counts writes by the whole tensor, so a half that nobody touched looked changed."""
+    """torch counts writes by the whole tensor, so a half that nobody has touched looks changed."""
 
     def work(world: World) -> str:
         driver, x = rank_driver(world, GRAPHS["pair"]), torch.zeros(6)
@@ -217,7 +218,7 @@ def test_a_part_of_a_vector_may_be_posted_while_another_changes(wire: str) -> No
 
 @pytest.mark.parametrize(("turns", "ahead"), [((1, 2, 1), 0), ((1, 1, 1), 1)], ids=["in turns", "always the same"])
 def test_neighbors_that_take_turns_cannot_send_a_long_frame_early(turns: tuple[int, ...], ahead: int) -> None:
-    """Such a frame took half of the line from the awaited one, and four hosts lost a quarter of their steps."""
+    """Such a frame would take half of the line from the awaited one."""
     payload = (torch.zeros(LONG_FRAME_BYTES, dtype=torch.uint8),)
     topology = Topology.static("test", nx.complete_graph(3), "metropolis")
 

@@ -70,7 +70,7 @@ def record_calls(world: World) -> tuple[World, list[str]]:
 
 
 def test_links_share_one_communicator_in_which_an_exchange_is_one_group() -> None:
-    """Each edge had a communicator, with a spinning thread and a stream, and a node made one transfer at a time."""
+    """A communicator for each edge would cost a spinning thread and a stream each."""
     graph = nx.cycle_graph(4)
 
     def work(world: World) -> list[str]:
@@ -110,7 +110,7 @@ def list_groups(algorithm: Algorithm, topology: Topology, rounds: int) -> list[l
 
 
 def test_the_fragments_of_a_step_travel_at_once() -> None:
-    """`fragments_per_step` launched each fragment alone, so that only one owner's uplink was busy at a time."""
+    """If each fragment were launched alone, only one owner's uplink would be busy at a time."""
     topology = named("complete", 4)
     algorithm = build_method(topology, groups=[{"nodes": [0, 1, 2, 3], "bits": 16}], **pace(1, 4, 2))
     for node, groups in enumerate(list_groups(algorithm, topology, rounds=3)):

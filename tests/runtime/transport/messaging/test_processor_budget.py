@@ -99,7 +99,7 @@ def test_a_responder_that_is_always_at_work_is_the_limit_and_gets_idle_cores(
 def test_a_free_core_helps_where_the_system_tells_no_waits(
     machine: Machine, cores: int, training: float, pauses: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """gVisor has no `schedstat`, so streams had a tenth of one core however many were idle. The host has two ranks."""
+    """gVisor has no `schedstat`. The host has two ranks."""
     clocks = SimpleNamespace(
         thread_time=lambda: machine.training_s, process_time=lambda: machine.training_s + machine.responder_s
     )

@@ -86,8 +86,9 @@ def test_the_newest_is_found_with_its_sender_s_step_and_nothing_is_found_twice(w
 
 
 def test_a_push_to_a_node_that_takes_nothing_never_waits_and_holds_up_no_other(wire: str) -> None:
-    """Node 2 looks at nothing until the others are through, and nothing reads its links before. Symptom of a driver
-    that sent in the node's own thread: it stood still at the third push.
+    """Node 2 looks at nothing until the others are through, and nothing reads its links before.
+
+    A driver that sent in the node's own thread would stand still at the third push.
     """
     is_through = Event()
 

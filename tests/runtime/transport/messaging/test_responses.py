@@ -137,7 +137,7 @@ def test_a_death_is_told_once_while_the_node_is_away_and_is_in_lost_when_it_sett
 
 
 def test_links_are_polled_while_messages_wait_for_the_budget() -> None:
-    """MPI moves no bytes between its calls, so a pause of the thread that polls it left the links idle."""
+    """MPI moves no bytes between its calls, so a pause of the thread that polls it would leave the links idle."""
 
     def work(node: int, driver: Any) -> int:
         echoes, responses, polls = Echoes([1 - node], 3), driver._responses, Event()

@@ -58,7 +58,6 @@ def test_one_of_all_is_first_also_when_the_first_endpoint_has_gone() -> None:
 
 
 def test_counts_are_whole_again_after_a_session_has_broken() -> None:
-    """With one host's store, nodes that had lost it once never used it again."""
     with open_job(0) as (first, other):
         (session,) = first.endpoint.sessions
         get_loop().call_soon_threadsafe(session.abort)

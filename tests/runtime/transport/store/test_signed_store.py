@@ -92,7 +92,7 @@ def test_what_a_stranger_writes_is_not_read(forgery: str) -> None:
 
 @pytest.mark.skipif(not hasattr(HashStore, "list_keys"), reason="the stranger needs a torch that lists keys")
 def test_a_stranger_reads_neither_keys_nor_values(server: Any) -> None:
-    """Any user of the machine could read the settings of an experiment, and the addresses of its ranks."""
+    """The store holds the settings of an experiment and the addresses of its ranks."""
     SignedStore(server, b"secret").set("patients", "diagnosis")
     seen = b" ".join(key.encode() + server.get(key) for key in server.list_keys())
     assert (len(seen) > 0, b"patients" in seen, b"diagnosis" in seen) == (True, False, False)

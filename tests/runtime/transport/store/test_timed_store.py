@@ -32,7 +32,7 @@ def test_a_call_of_a_silent_store_fails() -> None:
 
 
 def test_a_store_that_has_closed_its_connection_is_not_asked_again(capfd: pytest.CaptureFixture[str]) -> None:
-    """Each try made torch print a trace, twice a second for as long as the job outlived its first host."""
+    """Each try makes torch print a trace, and a job may outlive its first host for long."""
     server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     store = TimedStore(partial(TCPStore, "127.0.0.1", server.port), 5.0)
     store.set("key", "value")

@@ -11,7 +11,7 @@ from tests.runtime.transport.tcp.endpoints import PATIENCE_S
 
 
 def test_the_thread_that_collects_a_port_does_not_wait_for_the_loop() -> None:
-    """All ranks of a process once hung: the collector ran under a future's lock, for which the loop was waiting."""
+    """The collector may run under a future's lock, for which the loop waits."""
     ports = [OwnPort(Place(LOOPBACK), HashStore())]
     ports[0].listen(lambda _: None)
     may_go_on = Event()
