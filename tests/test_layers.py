@@ -398,7 +398,7 @@ def find_tensors_without_device(nodes: Iterable[ast.AST]) -> Iterator[int]:
 
 
 def test_every_new_tensor_names_its_device() -> None:
-    """With a GPU as the default device, buffers for main memory were made there, and `dsgd` failed to pin one."""
+    """With a GPU as the default device, buffers for main memory would be made there, and could not be pinned."""
     assert list(find_tensors_without_device(ast.walk(ast.parse("torch.ones(1, device=d)\ntorch.ones(1)")))) == [2]
     assert not [f"{name}:{line}" for name, module in MODULES.items() for line in module.findings.tensors_without_device]
 

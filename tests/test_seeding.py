@@ -34,7 +34,7 @@ def test_streams_are_the_same_for_ever(key: Key, first: list[int], integer: int)
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_streams_do_not_depend_on_the_process() -> None:
-    """Python salts `hash` of texts in each process: a purpose hashed with it gave every rank other batches."""
+    """Python salts `hash` of texts in each process: a purpose hashed with it would give every rank other batches."""
     program = "from decentral.seeding import derive_seed; print(derive_seed(0, 0, 'batches'))"
     for salt in ("1", "2"):
         done = subprocess.run(

@@ -112,7 +112,7 @@ def test_what_is_missing_is_missing_and_its_nearest_exists(names_of_files: set[s
 
 
 def test_a_hint_does_not_lead_to_a_similar_name_of_another_meaning() -> None:
-    """`median` was pointed to `mean`, which has no defense, and `fedprox` to `fedfix`: similar letters sufficed."""
+    """By their letters, `median` is close to `mean`, which has no defense, and `fedprox` to `fedfix`."""
     for name in ("fedprox", "fedadam", "fedyogi", "fednova", "feddyn", "fedavgm"):
         assert "decentral does not have Fed" in suggest_name(name, METHODS)
     for name in ("fedbabu", "fedexp", "d-admm", "gossipgrad", "swarm-sgd"):

@@ -74,7 +74,7 @@ def test_the_hook_is_a_row_unless_links_are_emulated(network: str | None) -> Non
 
 
 def test_chosen_rows_have_their_shares_of_a_plain_loop(tmp_path: Path) -> None:
-    """PowerSGD has a bucket for each layer here. With several buckets under way at once, it hung over gloo."""
+    """PowerSGD has a bucket for each layer here. Several buckets under way at once would hang over gloo."""
     names = ["dsgd ring", "ddp fp16 every 4", "ddp powersgd"]
     options = ("-s", "compare=[]", "--repetitions", "1", "--json", *(f"--only={name}" for name in names))
     result = Result(*finished(tmp_path, *TINY_CLUSTER, *options))

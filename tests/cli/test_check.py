@@ -132,7 +132,7 @@ def test_a_faulty_graph_of_the_users_own(
 def test_a_file_of_the_users_own_by_its_plain_name(
     decentral: Command, small: Path, monkeypatch: pytest.MonkeyPatch, override: str, line: str
 ) -> None:
-    """The answer was a list of all built-in names. The file may lie beside the experiment or in the current folder."""
+    """The file may lie beside the experiment or in the current folder."""
     (small.parent / "mine.py").touch()
     assert line in decentral("check", str(small), "-s", override).line
     (small.parent / "elsewhere").mkdir()

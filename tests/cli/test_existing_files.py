@@ -1,4 +1,4 @@
-"""No command replaces or deletes a user's file unasked. `export` and the commands with `-o` overwrote any file."""
+"""No command replaces or deletes a user's file unasked, not even `export` and the commands with `-o`."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A file that cannot be written gets one line that names it. A large one gave a traceback, and a small one no name."""
+"""A file that cannot be written, large or small, gets one line that names it."""
 
 import resource
 from collections.abc import Iterator

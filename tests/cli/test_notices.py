@@ -44,7 +44,7 @@ def test_the_direction_of_a_list_is_an_option(decentral: Command, tmp_path: Path
 
 
 def test_a_matrix_of_the_users_own(decentral: Command, tmp_path: Path) -> None:
-    """Its weights gave way to those of metropolis: a second eigenvalue of 0.539 instead of 0.654."""
+    """The second eigenvalue is 0.654 with its own weights, and 0.539 with those of metropolis."""
     w = np.array([[2, 1, 0, 0, 1], [1, 2, 1, 0, 0], [0, 1, 1, 2, 0], [0, 0, 2, 1, 1], [1, 0, 0, 1, 2]]) / 4
     np.save(tmp_path / "W.npy", w)
     command = "topology", "explain", "W.npy", "--nodes", "5", "--json"
@@ -55,7 +55,6 @@ def test_a_matrix_of_the_users_own(decentral: Command, tmp_path: Path) -> None:
 
 
 def test_a_weighted_walk_goes_by_the_weights(decentral: Command, tmp_path: Path) -> None:
-    """`population` took every weight for 1, and `walk` did where the graph has a schedule."""
     options = "--nodes", "4", "--kernel", "weighted", "--steps", "50", "--tokens", "2"
     assert "changes from turn to turn" in decentral("topology", "walk", "one_peer_exponential", *options).line
     assert "changes from turn to turn" in decentral("topology", "population", "one_peer_exponential", *options).line

@@ -1,6 +1,6 @@
 """Results of other data or code never meet in a verdict.
 
-After a user had repaired the labels and resumed, the baseline kept its result from the broken ones, and was "beaten".
+If a user repairs the labels and resumes, a baseline that kept its result from the broken ones would be "beaten".
 """
 
 import json

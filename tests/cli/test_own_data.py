@@ -61,7 +61,7 @@ def own(decentral: Command, tmp_path: Path, request: pytest.FixtureRequest):  # 
     ],
 )
 def test_check_says_how_targets_were_read(own, kind: str, line: str) -> None:  # type: ignore[no-untyped-def]
-    """One-hot labels became regression in silence, and a target of 0.95 was reached in round 2, as a test loss."""
+    """If one-hot labels are read as numbers to predict, a target of 0.95 is a test loss, which is soon reached."""
     result = own("check", kind)
     assert (result.code, result.line) == (0, line)
 

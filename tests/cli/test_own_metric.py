@@ -100,7 +100,7 @@ def test_real_processes_have_the_scores_of_simulated_nodes(scored: Path, decentr
 
 
 def test_the_direction_of_a_metric_is_known_or_given(decentral: Command, tmp_path: Path) -> None:
-    """Higher was taken to be better, so the method that did not learn had the "best error_rate"."""
+    """If higher always counted as better, a method that does not learn would have the best `error_rate`."""
     (tmp_path / "rates.py").write_text(
         "def error(outputs, targets):\n    return (outputs.argmax(1) != targets).float().mean()\nerror_rate = error\n"
     )

@@ -48,7 +48,7 @@ def test_a_papers_file_runs(name: str, made_up: dict[str, dict[str, Any]], tmp_p
 
 @pytest.mark.parametrize("name", ["paper_choco", "paper_choco_small"])
 def test_choco_has_the_order_of_the_authors_program(name: str) -> None:
-    """The files had the default order; `test_authors_programs.py` shows which of the two is theirs."""
+    """`test_authors_programs.py` shows which of the two orders is theirs."""
     methods = yaml.safe_load(list_shipped_experiments()[name].read_text())["compare"]
     assert [method["algorithm"]["order"] for method in methods] == ["adapt-while-communicate"] * 3
 

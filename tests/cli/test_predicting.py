@@ -82,7 +82,7 @@ def test_the_table_names_link_and_nodes_and_says_what_it_assumes(decentral: Comm
 
 @pytest.mark.parametrize("seconds", [3.469e-18, -3.469e-18, 0.0])
 def test_the_remainder_of_a_difference_is_no_time(seconds: float) -> None:
-    """The table had `3.469e-15 ms` of hidden communication."""
+    """Rounding can leave a remainder such as `3.469e-15 ms` of hidden communication."""
     assert (_ms(seconds), _ms(2e-6), _ms(0.0123456)) == ("0 ms", "0.002 ms", "12.35 ms")
 
 

@@ -127,7 +127,7 @@ def test_one_rank_that_a_scheduler_ends_takes_all_to_the_same_checkpoint(droppin
 def test_sigterm_to_a_job_script_leaves_a_checkpoint_of_ranks_with_loader_workers(
     launcher: str, survives: bool, decentral: Command, tmp_path: Path
 ) -> None:
-    """torchrun signals the workers too, which died of that. mpirun killed the ranks within their step of 0.5 s."""
+    """torchrun signals the workers too, and mpirun would kill the ranks within their step of 0.5 s."""
     write_experiment_with_workers(tmp_path)
     settings = ["rounds=1000000", "evaluate_every=2", f"transport.survive={survives}"]
     if launcher == "mpirun":  # after slow steps, the last minibatches would be loaded already when the workers die
@@ -229,7 +229,7 @@ def build():
 @pytest.mark.unforked
 @pytest.mark.parametrize(("rendezvous", "doomed"), [("c10d", 0), ("c10d", 1), ("static", 0), ("static", 1)])
 def test_two_torchruns_meet_again_whichever_rank_has_failed(rendezvous: str, doomed: int, small: Path) -> None:
-    """Under c10d the host of the busy rank restarts without counting that, and the counts named the attempt."""
+    """Under c10d the host of the busy rank restarts without counting that, so the counts cannot name the attempt."""
     folder = small.parent
     (folder / "failing.py").write_text(BUSY)
     settings = ["model=failing:build", "nodes=2", "rounds=20", "checkpoint.every=10", "transport.connect_timeout_s=60"]

@@ -1,4 +1,4 @@
-"""Private runs on a table. One with `epsilon` trained without a guarantee, and exported a patient's rare diagnosis."""
+"""Private runs on a table. Without a guarantee, an exported file can reveal a patient's rare diagnosis."""
 
 import json
 import random
@@ -144,7 +144,7 @@ def test_a_refused_repetition_leaves_a_compared_run_in_place(decentral: Command,
 
 @pytest.mark.usefixtures("blank_curves")
 def test_a_resumed_comparison_begins_no_second_ledger(decentral: Command, tmp_path: Path) -> None:
-    """Another seed or label has another subfolder, whose run spent the whole budget again."""
+    """Another seed or label has another subfolder, whose run would spend the whole budget again."""
     command = "speedup", "e.yaml", "--simulated", "--continue", "--out", "run"
     assert decentral(*command).code == 0
     for setting in ("seeds=[1]", "label=again"):
@@ -164,7 +164,7 @@ def test_a_resumed_sweep_begins_no_second_ledger(decentral: Command, tmp_path: P
 
 @pytest.mark.usefixtures("blank_curves")
 def test_the_export_of_an_attempt_or_a_tuned_run_warns_too(decentral: Command, tmp_path: Path) -> None:
-    """The reasons were only in the ledger, which stays in the run's own folder; tuning was not among them."""
+    """The ledger with the reasons stays in the run's own folder. Tuning is one of the reasons."""
     noisy = "e.yaml", "-s", "algorithm={name: dp-sgd, noise: 1}", "-s", "baselines=[]"
     leaky = *noisy, "-s", "data=./patients.csv"
     decentral("simulate", *leaky, "--out", "run")

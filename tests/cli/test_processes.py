@@ -69,7 +69,7 @@ def train_and_compare(
 
 @pytest.mark.unforked
 def test_train_gives_the_models_of_simulate_and_prints_only_its_json(small: Path, decentral: Command) -> None:
-    """gloo of torch 2.8 writes to the file descriptor of stdout, which made the output of `--json` unreadable."""
+    """gloo of torch 2.8 writes to the file descriptor of stdout, which would make the output of `--json` unreadable."""
     (small.parent / "greeting.py").write_text(GREETING_GRAPH)
     done = train_and_compare(small, decentral, "-s", "topology=./greeting.py", "--json")
     assert "a library's greeting" in done.stderr

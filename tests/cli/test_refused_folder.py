@@ -108,7 +108,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 def test_a_command_is_refused_under_a_launcher(
     decentral: Command, small: Path, launcher: list[str], words: str
 ) -> None:
-    """Rank 0 had begun the folder when the ranks refused the file, so the corrected command was refused too."""
+    """If rank 0 began the folder before the ranks refuse the file, the corrected command would be refused too."""
     walk = "algorithm=mcgd" if words.startswith("train") else "compare=[{algorithm: mcgd}]"
     arguments = words.split()
     arguments += [small.name, "-s", "nodes=2", "-s", walk, "--out", "run"]

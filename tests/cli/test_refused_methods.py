@@ -31,7 +31,6 @@ def five(tmp_path: Path) -> str:
 @pytest.mark.parametrize("command", ["check", "explain", "speedup", "speedup --simulated"])
 @pytest.mark.long_except("check", "speedup --simulated")
 def test_all_refusals_are_listed_with_the_methods_that_fit(decentral: Command, five: str, command: str) -> None:
-    """Each attempt named one of the five."""
     refused = decentral(*command.split(), five, "--json")
 
     assert refused.code == 2
@@ -124,7 +123,6 @@ def test_the_methods_that_fit_are_those_that_are_accepted(topology: dict[str, An
     ],
 )
 def test_the_advice_mends_the_graph(name: str, topology: dict[str, Any], advice: str, mended: dict[str, Any]) -> None:
-    """CHOCO asked for nodes that send and receive equally, on a graph that had them."""
     error = refuse(name, topology)
     assert isinstance(error, UnfitGraphError)
     assert error.reason.endswith(advice)
@@ -132,7 +130,6 @@ def test_the_advice_mends_the_graph(name: str, topology: dict[str, Any], advice:
 
 
 def test_every_method_that_ignores_the_weights_says_so_and_runs() -> None:
-    """ad-psgd refused the weights that it shared with the other methods of a file, and sa-srrw remarked on them."""
     ignoring = []
     for name in ON_GRAPHS:
         topology = {"name": "star", "weights": "metropolis"}

@@ -222,7 +222,6 @@ def test_a_graph_whose_file_has_changed_is_refused(decentral: Command, small: Pa
 
 
 def test_changed_code_and_another_device_are_told(decentral: Command, small: Path) -> None:
-    """A run went on with a changed model or method, or on a GPU instead of the CPU, without a word."""
     (small.parent / "own_width.py").write_text("WIDTH = 8\n")
     model = small.parent / "own_net.py"
     model.write_text(
@@ -248,7 +247,7 @@ def test_changed_code_and_another_device_are_told(decentral: Command, small: Pat
 
 
 def test_what_going_on_from_a_checkpoint_undoes_is_told(decentral: Command, small: Path) -> None:
-    """Later checkpoints were once removed without a word, and a run that was whole trained nothing in silence."""
+    """Going on moves later checkpoints aside, and a run that is whole has nothing left to train."""
     decentral("simulate", str(small), *CHECKPOINTED, "--out", "run")
     again = decentral("simulate", str(small), *CHECKPOINTED, "--resume", "run")
     assert (

@@ -37,7 +37,7 @@ def test_a_simulated_run_leaves_a_whole_record(decentral: Command, small: Path) 
 def test_explain_foretells_the_bytes_that_a_run_counts(
     decentral: Command, small: Path, override: str, rounds: int
 ) -> None:
-    """A dry run of too few rounds once foretold 0 bytes for a method that mixes in every 100th round."""
+    """A dry run of too few rounds would foretell 0 bytes for a method that mixes in every 100th round."""
     options = ("-s", f"algorithm.{override}", "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "-s", "nodes=3")
     options += ("-s", "model=linear", "-s", "baselines=[]")
     plan = decentral("explain", str(small), *options, "--json").json
@@ -228,7 +228,7 @@ def test_another_number_of_processes_than_nodes(decentral: Command, small: Path)
 
 
 def test_running_statistics_are_evaluated_and_saved_as_trained(decentral: Command, small: Path) -> None:
-    """A fresh module once stood in for the trained one: BatchNorm was saved with mean 0 and scored so."""
+    """A fresh module in place of the trained one would save and score BatchNorm with mean 0."""
     (small.parent / "normed.py").write_text(
         "from torch import nn\n\ndef build():\n"
         "    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10))\n"

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 @pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
 def test_nodes_drop_a_frozen_and_a_killed_neighbor_and_train_to_the_end(jobs: Jobs, wire: str) -> None:  # noqa: F811
-    """All stood still in a call of the store, by which they asked the late neighbor, until TCP gave up."""
+    """A node that asked a late neighbor through the store would block in that call until TCP gives up."""
     where = {"WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
     settings = ["nodes=4", "topology=complete", f"transport={{name: {wire}, survive: true, timeout_s: 12}}"]
     command = (sys.executable, *TRAIN, *(word for setting in settings for word in ("-s", setting)))

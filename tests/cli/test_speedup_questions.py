@@ -67,7 +67,7 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
 
 @pytest.mark.usefixtures("blank_curves")
 def test_slow_first_steps_do_not_shorten_a_run(speedup: Command) -> None:
-    """Pilot runs within the warm-up of `schedule: auto` once gave it half of its budget."""
+    """Pilot runs within the warm-up of `schedule: auto` would give the run too little of its budget."""
     auto = ("-s", "algorithm={name: streaming, schedule: auto}", "-s", "topology=complete", "-s", "baselines=[]")
     slow = ("-s", "clock.rates=[100kbit, 100kbit, 100kbit, 100kbit]", "-s", "rounds=100", "-s", "budget_s=1")
     (ours,) = speedup(*auto, *slow, "-s", "evaluate_every_s=1", "--json").json["methods"]
@@ -213,7 +213,6 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
 
 @pytest.mark.usefixtures("blank_curves")
 def test_the_verdict_names_the_score_that_it_gives(speedup: Command) -> None:
-    """It called a loss of 0.359 an accuracy of 35.9 %."""
     done = speedup(*PLAIN_GOSSIP, "-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
     assert "  test loss " in done.err
     (method,) = done.json["methods"]
@@ -236,7 +235,7 @@ run()
 @pytest.mark.processes
 @pytest.mark.usefixtures("blank_curves")
 def test_the_first_rank_keeps_its_store_for_a_slow_one(decentral: Command, tmp_path: Path) -> None:
-    """With all runs finished, nothing made rank 0 wait, and the others failed to read its results."""
+    """With all runs finished, nothing else makes rank 0 wait until the others have read its results."""
     (tmp_path / "e.yaml").write_text(
         "{nodes: 2, rounds: 2, data: digits, model: linear, algorithm: dsgd, topology: ring, baselines: []}"
     )

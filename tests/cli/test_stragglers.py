@@ -79,7 +79,6 @@ def test_an_option_of_another_form_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("override", ["stragglers=[{node: 1, slowdown: 2}]", "stragglers.0.slowdown=2"])
 def test_the_option_and_an_override_of_the_section_are_refused(override: str) -> None:
-    """The option once won in silence, whatever their order."""
     with pytest.raises(ConfigError, match=r"found --straggler and -s stragglers.*; omit one of them"):
         add_straggler_override(["rounds=2", override], ["node=3,slowdown=10"])
 

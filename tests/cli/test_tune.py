@@ -69,14 +69,14 @@ def test_what_stands_against_tuning_is_told_before_anything_runs(decentral: Comm
 
 
 def test_a_grid_that_is_not_used_is_told(decentral: Command, small: Path) -> None:
-    """Without --tune the grid was passed over, and methods were compared at a rate that nobody had chosen."""
+    """Without --tune the grid is ignored, so methods may be compared at a rate that nobody has chosen."""
     run = decentral("speedup", str(small), *GRID, "-s", "baselines=[]", "--simulated", "--json")
     assert run.json["tuned"] is None
     assert run.err.count("tune: is read with --tune only") == 1
 
 
 def test_a_search_without_a_clock_compares_rounds(decentral: Command, small: Path) -> None:
-    """It compared the seconds that the simulator had taken, so the choice depended on the machine's load."""
+    """The seconds that the simulator takes depend on the machine's load."""
     settings = ("-s", "tune={trials: 2, seed: 1}", "-s", "baselines=[]", "-s", "target=0.3")
     tuned = decentral("speedup", str(small), *settings, "--simulated", "--tune", "--out", "run", "--json").json
     first, _ = tuned["methods"][0]["tuning"]["candidates"]

@@ -47,7 +47,7 @@ def test_data_without_a_known_length_is_refused() -> None:
 
 
 def test_samples_are_counted_with_their_spellings_merged(tmp_path: Path) -> None:
-    """The count took `low.` for another class than `low`, and refused the test file."""
+    """`low.` and `low` are one class."""
     for name, end in {"a.csv": "", "b.csv": "."}.items():
         (tmp_path / name).write_text("x,label\n" + f"1,low{end}\n2,high{end}\n" * 32)
     data = {"name": str(tmp_path / "a.csv"), "test": str(tmp_path / "b.csv"), "spellings": "merge"}

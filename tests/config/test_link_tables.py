@@ -1,6 +1,6 @@
 """Tables of links are read as their writers mean them, in every form and spelling, or refused with the cause.
 
-A list of hosts was once taken for the first column of a matrix, which gave the slowest host unlimited links.
+A list of hosts that is taken for the first column of a matrix would give the slowest host unlimited links.
 """
 
 from pathlib import Path

@@ -177,7 +177,7 @@ def test_options_keep_what_stood_without_quotes_apart() -> None:
 
 
 def test_pythons_none_is_refused() -> None:
-    """`clip: None` reached a function as the text 'None', which counts as true."""
+    """`clip: None` would reach a function as the text 'None', which counts as true."""
     assert line("model: {name: mine:net, clip: None}") == (
         "ring.yaml:4:25: model.clip: found None, which is text in YAML; write null, or 'None' if text is meant"
     )

@@ -45,7 +45,6 @@ def test_every_option_says_what_it_is_for(name: str) -> None:
 
 @for_each(name=["fedasync", "fedbuff", "fedfix"])
 def test_a_file_and_python_have_the_same_default(name: str) -> None:
-    """They had drifted apart: `every` was 10 in a file and 1 in Python."""
     needed = {"every_s": 0.5} if name == "fedfix" else {}
     assert class_of(name)(local=sgd(0.1), **needed).every == method_section(name)(name=name, **needed).every == 10
 

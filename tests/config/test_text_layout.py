@@ -63,7 +63,7 @@ def test_separators_that_clevercsv_alone_misses(text, offered, separator):
 
 
 def test_clevercsv_is_asked_only_if_two_separators_fit(monkeypatch):
-    """Its import made a small table take 25 times as long."""
+    """Its import takes far longer than reading a small table."""
     assert split("1,\t2,\t3\n4,\t5,\t6\n")[-1] == ["4", "5", "6"]
     monkeypatch.setitem(sys.modules, "clevercsv", None)
     for text in ("a,b\n1,2\n", "a;b\n1,5;2\n3;4\n", "a b\n1 2\n", "name\tage\nDoe, J.\t3\n"):

@@ -1,7 +1,4 @@
-"""A quantity means the same in a flag, a key, a table of links and the attribute of an edge.
-
-A file once accepted `100Mbps`, which a flag refused.
-"""
+"""A quantity means the same in a flag, a key, a table of links and the attribute of an edge."""
 
 from collections.abc import Callable
 from pathlib import Path

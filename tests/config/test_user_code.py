@@ -123,7 +123,7 @@ def plain(  # type: ignore[no-untyped-def]
     ],
 )
 def test_without_annotation_the_default_decides_what_an_unquoted_word_means(text: str, value: object) -> None:
-    """`bias: no` reached a function as the text 'no', which counts as true."""
+    """Otherwise `bias: no` would reach a function as the text 'no', which counts as true."""
     options = validate_options(plain, parse_yaml(text)[0], AT)
     assert options == {next(iter(options)): value}
     assert type(next(iter(options.values()))) is type(value)
@@ -176,8 +176,9 @@ NAMES = [
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.filterwarnings("error")
 def test_an_option_may_have_any_name(name: str) -> None:
-    """Symptoms: an option `at` met our own parameter of that name (TypeError: multiple values), `copy` and `json` made
-    pydantic warn of shadowing on the user's terminal, `_depth` and `model_config` it refused altogether.
+    """`at` is also the name of a parameter of ours.
+
+    As names of fields, `copy` and `json` make pydantic warn of shadowing, and it refuses `_depth` and `model_config`.
     """
     scope: dict[str, Any] = {}
     exec(f"def own(first, *, {name}: int = 1): return first, {name}", scope)  # the name is the test's own
@@ -188,8 +189,9 @@ def test_an_option_may_have_any_name(name: str) -> None:
 
 
 def test_annotations_that_cannot_be_resolved_say_nothing() -> None:
-    """`from __future__ import annotations` with a name imported under TYPE_CHECKING alone is common in user code, and
-    `int | "Missing"` cannot even be evaluated. Symptom: a traceback of pydantic's, `Options is not fully defined`.
+    """User code often has `from __future__ import annotations` and a name imported only under TYPE_CHECKING.
+
+    `int | "Missing"` cannot even be evaluated.
     """
     scope: dict[str, Any] = {}
     text = (
@@ -284,7 +286,7 @@ def test_a_module_that_cannot_be_in_a_file_is_told_what_to_do(folder: Path, name
 
 
 def test_an_installed_module_does_not_hide_the_users_file(folder: Path) -> None:
-    """`model: types:net` found Python's own module, in which there is no such function."""
+    """`model: types:net` also names a module of Python's own, which has no such function."""
     (folder / "types.py").write_text("def net(): ...")
     said = import_fault("types:net", folder)
     assert said == f"types is also the name of an installed module, which hides {folder / 'types.py'}; rename your file"
@@ -332,7 +334,7 @@ def test_blame_names_the_innermost_frame() -> None:
 
 
 def test_blame_names_the_users_line_not_that_of_a_library(folder: Path) -> None:
-    """Symptom: a layer of a wrong size was placed in linear.py:134, which is torch's."""
+    """A layer of a wrong size raises its error in torch's linear.py."""
     (folder / "own_opens.py").write_text("import json\ndef load():\n    return json.loads('{')\n")
     with pytest.raises(ConfigError, match=r"own_opens.load failed: own_opens.py:3: JSONDecodeError"):
         call_user_function(import_function("own_opens:load", folder, AT), options={}, at=AT)

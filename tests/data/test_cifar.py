@@ -194,6 +194,6 @@ def test_cifar10_is_standardized_per_channel(tmp_path):
 
 
 def test_transposed_images_are_read_from_a_pickle_of_protocol_5() -> None:
-    """That is the default of Python 3.14, and the file was called damaged."""
+    """That is the default of Python 3.14."""
     images = np.arange(48, dtype=np.uint8).reshape(2, 3, 2, 4).transpose(0, 2, 3, 1)
     assert np.array_equal(read_pickled_data(pickle.dumps(images, 5)), images)

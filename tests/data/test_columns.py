@@ -46,7 +46,7 @@ def replace_cells(table, column, rows, value):
 
 @ignore(COLUMNS)
 def test_a_table_over_4_mb_keeps_its_whole_numbers(tmp_path):
-    """Its labels became numbers to predict and its ids an input, since a second reader made floats of everything."""
+    """As floats, its labels would become numbers to predict and its ids an input."""
     noise = ",".join(["0.12345678901234567"] * 100)
     header = ",".join(f"x{number}" for number in range(100))
     rows = "".join(f"{row + 1},{noise},{row // 1050}\n" for row in range(2100))
@@ -100,7 +100,7 @@ BY_CLASS = TABLE.sort_values("label")
     ],
 )
 def test_a_column_that_follows_the_rows_is_an_input_only_if_included(tmp_path, table, values):
-    """In a table sorted by class, invoice numbers gave a test accuracy of 100 % on noise."""
+    """In a table sorted by class, invoice numbers would give a test accuracy of 100 % on noise."""
     table = table.assign(**{"invoice, no.": values})
     advice = 'set `exclude: ["invoice, no."]`, or `include: ["invoice, no."]`'
     assert advice in fault(load_table, tmp_path, table)
@@ -122,7 +122,7 @@ def test_row_numbers_are_an_input_only_if_included(tmp_path):
 @for_each_row(("separator", "cell"), [(",", '"1,234"'), ("\t", "1,234"), (";", "1,234"), (";", "1.234")])
 @ignore(COLUMNS)
 def test_a_number_that_can_be_read_in_two_ways_needs_decimal(tmp_path, separator, cell):
-    """1,234 was read as a thousand times too much or too little."""
+    """A wrong guess would make 1,234 a thousand times too large or too small."""
     rows = [["size", "age", "label"], ["9", "5", "0"], ["7", "3", "1"]] + [[cell, "4", "0"], [cell, "8", "1"]] * 4
     (tmp_path / "table.csv").write_text("\n".join(map(separator.join, rows)))
     text = fault(load, tmp_path, "table.csv")
@@ -137,7 +137,7 @@ def test_a_number_that_can_be_read_in_two_ways_needs_decimal(tmp_path, separator
 
 
 def test_categories_do_not_make_a_table_an_image(tmp_path):
-    """Their 0/1 inputs counted as pixels, and vanished in one scale with a height."""
+    """If their 0/1 inputs counted as pixels, they would vanish in one scale with a height."""
     table = TABLE.drop(columns="x").assign(town=[f"t{n % 40}" for n in range(ROWS)])
     table = table.assign(job=[f"j{n % 25}" for n in range(ROWS)])
     for variant in (table, pandas.get_dummies(table, dtype=int)):
@@ -160,7 +160,7 @@ def test_many_different_columns_are_reported_in_few_lines(tmp_path):
 
 @for_each_row(("column", "rows"), [("age", [7]), ("age", list(range(7, 90))), ("x", [7]), ("label", [7])])
 def test_a_word_among_numbers_is_refused_with_its_line(tmp_path, column, rows):
-    """One `unknown` among 50 different ages made 51 categories."""
+    """One `unknown` among 50 different ages would otherwise make 51 categories."""
     text = fault(load_table, tmp_path, replace_cells(TABLE, column, rows, "unknown"))
     assert f"column {column!r} has 'unknown' in line 9, not a number" in text
 
@@ -177,7 +177,7 @@ def test_a_few_numbers_and_a_word_may_be_categories(tmp_path, values):
 
 
 def test_classes_that_are_spelled_in_two_ways(tmp_path):
-    """A test file with `low.` for `low` gave four classes, accuracy 0 and exit code 0."""
+    """A test file with `low.` for `low` must not add a class."""
     table = TABLE.assign(label=np.resize(["low", "high"], ROWS))
     table.assign(label=table.label + ".").to_csv(tmp_path / "table.test", index=False)
     text = fault(load_table, tmp_path, table, test="table.test")
@@ -234,7 +234,7 @@ def test_missing_values_are_filled_from_the_training_rows(tmp_path):
 
 
 def test_excluded_columns_of_parquet_are_not_converted(tmp_path):
-    """A column of dates was refused with the advice to exclude it, even if it was excluded."""
+    """A column of dates is refused with the advice to exclude it, so excluding it must work."""
     table = TABLE.assign(day=pandas.date_range("2020-01-01", periods=ROWS))
     assert load_table(tmp_path, table, "t.parquet", exclude=["day"])[0].sample_shape == (4,)
     assert "'day' has values of type timestamp" in fault(load_table, tmp_path, table, "t.parquet")
@@ -265,7 +265,7 @@ def test_folders_of_parts_give_their_columns_and_splits_are_not_joined(tmp_path)
 
 @pytest.mark.parametrize("name", ["t.csv", "t.parquet"])
 def test_the_size_is_checked_before_reading(tmp_path, monkeypatch, name):
-    """A file above the limit was read first, so that memory ran out, with advice on the batch size."""
+    """Reading a file above the limit could exhaust the memory."""
     monkeypatch.setattr(data_files, "MAX_BYTES", 100)
     monkeypatch.setattr(data_files, "open_unpacked", None)
     monkeypatch.setattr("pyarrow.parquet.ParquetFile.read", None)
@@ -290,7 +290,7 @@ def test_a_lack_of_memory_names_the_file(tmp_path, monkeypatch):
     ids=["prices", "round prices", "codes", "rare numbered classes"],
 )
 def test_whole_prices_are_predicted(tmp_path, labels, classes):
-    """Their type made a class of each price, with an accuracy of 0, and a warning counted the numbers between them."""
+    """Going by their type alone would make a class of each price."""
     data = load_table(tmp_path, TABLE.assign(label=labels))[0]
     assert data.classes == classes
     assert data.read_as.description.startswith(f"{classes} classes" if classes else "numbers to predict, since")
@@ -305,7 +305,7 @@ def test_round_prices_are_classes_if_the_user_says_so(tmp_path):
 
 @pytest.mark.parametrize("names", [["0", "1"], ["2019", "2020"]])
 def test_a_header_may_name_columns_by_numbers(tmp_path, names):
-    """Without a word above a number, the header was a sample, and the name of the targets a class."""
+    """With no word above a number, the header looks like a sample, and the name of the targets like a class."""
     table = TABLE[["age", "x", "town"]].set_axis([*names, "kind"], axis=1)
     data = load_table(tmp_path, table, label=-1)[0]
     assert ([column.name for column in data.encoding.inputs], data.class_names) == (names, ["a", "b"])

@@ -77,7 +77,7 @@ def test_one_row_is_enough(data, tmp_path):
 
 
 def test_a_new_file_is_read_as_the_table_was(data, tmp_path):
-    """Alone, its code page could not be told, nor whether 1.200 is a thousand."""
+    """The file alone tells neither its code page nor whether 1.200 is a thousand."""
     (tmp_path / "new.csv").write_bytes("age;pressure;town;smokes\n40;1.200;süd;TRUE\n".encode("cp1250"))
     row = {"age": 40, "pressure": 1200, "town": "süd", "smokes": True}
     assert torch.equal(data.encoding.encode(tmp_path / "new.csv"), data.encoding.encode(row))
@@ -131,7 +131,7 @@ def test_images_and_classes_that_are_numbers(tmp_path):
 
 @ignore(COLUMNS, TARGETS)
 def test_a_model_applies_to_raw_rows_without_its_table(tmp_path, monkeypatch, decentral):  # noqa: F811
-    """Means, deviations and categories were in neither the run folder nor the exported file."""
+    """That needs the means, deviations and categories in the run folder and in the exported file."""
     monkeypatch.chdir(tmp_path)
     TABLE.to_csv("table.csv", index=False)
     TABLE[:50].to_csv("test.csv", index=False)
@@ -159,7 +159,7 @@ def mean_error(outputs, targets):
 @ignore(COLUMNS, TARGETS)
 @pytest.mark.long_except("1000000.0")
 def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
-    """Targets in the hundreds diverged with the default learning rate, since they were not scaled."""
+    """Unscaled targets in the hundreds make training diverge at the default learning rate."""
     table = TABLE[["age"]].assign(price=unit * (3.3 * TABLE.age + 100 + RNG.normal(size=120)))
     table.to_csv(tmp_path / "table.csv", index=False)
     data = {"name": str(tmp_path / "table.csv"), "test": str(tmp_path / "table.csv"), "label": "price"}
@@ -195,14 +195,13 @@ def test_check_and_a_run_say_once_what_became_of_each_column(tmp_path, monkeypat
 
 @ignore(COLUMNS)
 def test_true_and_false_are_returned_as_booleans(tmp_path):
-    """As text they equaled no value of the DataFrame that the table came from, and "False" counted as true."""
+    """As text they would equal no value of the table's DataFrame, and "False" would count as true."""
     TABLE.to_csv(tmp_path / "table.csv", index=False)
     encoding = load_recorded(tmp_path, {"name": "table.csv", "label": "smokes"}).encoding
     assert encoding.decode(torch.eye(2)).tolist() == [False, True]
 
 
 def test_the_folder_of_a_comparison_leads_to_its_runs(tmp_path, decentral):  # noqa: F811
-    """`export` said that it had no checkpoint to resume from."""
     (run := tmp_path / "both/00-dsgd-ring/seed-0").mkdir(parents=True)
     (run / "config.json").write_text("{}")
     for message in (decentral("export", "both").line, fault(api.load_encoding, "both")):

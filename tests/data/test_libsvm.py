@@ -94,7 +94,7 @@ def test_a_label_of_the_test_file_alone_is_refused(tmp_path: Path) -> None:
 
 
 def test_without_a_test_file_samples_are_held_out(tmp_path: Path) -> None:
-    """Models were scored on their training samples: 100 % on noise."""
+    """Scored on its training samples, a model can reach 100 % on noise."""
     (tmp_path / "train").write_text("".join(f"{row % 2} 1:{row}\n" for row in range(100)))
     inputs, _, test_inputs, test_targets = load(tmp_path, {"name": "libsvm", "file": "train"}).tensors
     assert sorted(torch.cat([inputs, test_inputs]).flatten().tolist()) == list(range(100))

@@ -97,7 +97,7 @@ def test_what_the_user_said_is_not_repeated() -> None:
 
 
 def test_pixels_of_255_are_ignored_unless_they_continue_the_classes() -> None:
-    """Masks of Cityscapes, VOC and others mark pixels without a class so; they became 256 classes."""
+    """Masks of Cityscapes, VOC and others use 255 for pixels without a class."""
     masks = torch.arange(240).view(15, 4, 4) % 3
     masks[:, 0] = 255
     assert read(masks)[2:] == (3, TargetReading("3 classes; 255 is ignored", is_given=False), 255)

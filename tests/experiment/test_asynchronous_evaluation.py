@@ -1,7 +1,4 @@
-"""Asynchronous runs evaluate all nodes at common times, while they run, from a bounded number of copies.
-
-Real processes used to keep a copy of the model for each evaluation until the run's end, and wrote no metric before.
-"""
+"""Asynchronous runs evaluate all nodes at common times, while they run, from a bounded number of copies."""
 
 from collections.abc import Callable
 from itertools import count

@@ -68,7 +68,7 @@ def test_without_a_time_each_node_makes_its_steps(tmp_path: Path) -> None:
 
 
 def test_a_straggler_does_not_set_the_time_to_the_target(tmp_path: Path) -> None:
-    """Without `duration_s`, models were compared at equal steps and got the slowest node's time, ten times too late."""
+    """Without `duration_s`, comparing models at equal steps would give them the slowest node's time."""
 
     def find_seconds(**length: Any) -> float:
         slow = {"algorithm": "ad-psgd", "clock": {"gradient_s": [0.01, 0.01, 0.01, 0.1]}, "partition": "iid"}

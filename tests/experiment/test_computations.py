@@ -133,7 +133,7 @@ def test_a_dry_run_counts_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_relative_consensus_control_passes_a_repeated_gradient_on(tmp_path: Path) -> None:
-    """Its peer did not take `again`. The length of a step is that of the gradient at the node's own model."""
+    """The length of a step is that of the gradient at the node's own model."""
     control, found = {"name": "consensus-control", "target": 0.01, "relative": True}, list[Evaluation]()
     for of in ({"name": "gt-hsgd", "beta": 1, "order": "mixed"}, "gradient-tracking"):
         simulate(prepare(tmp_path, algorithm=control | {"of": of}, topology="path"), found.append)

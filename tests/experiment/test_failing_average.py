@@ -1,4 +1,4 @@
-"""A trained model outlives a final average that fails. The models were saved only after it, and so were lost."""
+"""A trained model outlives a final average that fails."""
 
 from pathlib import Path
 from typing import Any

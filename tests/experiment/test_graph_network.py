@@ -276,7 +276,7 @@ def test_a_run_from_before_the_key_network_resumes_on_either(network: str | None
 
 
 def test_one_node_runs_beside_a_clock_with_unlimited_links(tmp_path: Path) -> None:
-    """Its clock had an infinite number, which `config.json` cannot hold."""
+    """The clock has an infinite number, which `config.json` cannot hold."""
     baselines = [{"algorithm": "allreduce", "nodes": 1}]
     comparison, *_ = compare(SMALL | {"topology": "ring", "clock": {"rates": "inf"}, "baselines": baselines}, tmp_path)
     assert [method.pairs for method in comparison.methods] == ["edges", "none"]

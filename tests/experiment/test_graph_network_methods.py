@@ -43,7 +43,7 @@ def run_on(network: nx.Graph, name: str, seed: int, out: Path) -> Evaluation:
 @pytest.mark.parametrize("name", SIMULATED)
 @pytest.mark.long_except(*QUICK)
 def test_no_method_gets_a_common_model_around_the_only_bridge(name: str, tmp_path: Path) -> None:
-    """The all-reduce ran on the ring 0, 1, ..., whose pairs 2-3 and 5-0 are no edges, and so beat the bridge."""
+    """The pairs 2-3 and 5-0 of the ring 0, 1, ... are no edges, so an all-reduce on it would bypass the bridge."""
     last = run_on(build_barbell(latency=100.0), name, 0, tmp_path)
     assert (last.seconds + (last.merge.seconds if last.merge else 0) > 100) == class_of(name).communicates
 

@@ -56,7 +56,6 @@ def test_a_method_that_takes_all_samples_says_what_the_batch_size_sets(tmp_path:
 
 
 def test_a_spent_budget_is_refused_and_can_be_raised(tmp_path: Path) -> None:
-    """Resumed runs spent more than their epsilon, after a warning."""
     place = build_place(tmp_path, epsilon=3)
     first = read_privacy(place.simulate("run"))
     trained = models(tmp_path / "run")

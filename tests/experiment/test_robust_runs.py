@@ -125,7 +125,7 @@ def test_a_method_of_the_user_gets_rule_and_attack() -> None:
 
 @for_each(wrapper=[TRIMMED, {"name": "consensus-control", "target": 1, "relative": True}])
 def test_a_wrapping_method_passes_on_a_repeated_gradient(wrapper: dict[str, Any]) -> None:
-    """Consensus control failed in the trial of any method of the user, whose peer it could not copy."""
+    """Consensus control must copy the peer of the trial that a user's method goes through."""
     assert prepare({**wrapper, "of": {"name": Own, "by": "again"}}).algorithm.needs_samples
 
 

@@ -115,7 +115,7 @@ KARATE = {"nodes": 34, "rounds": 10, "diagnostics": [], "data": "digits", "model
 
 @pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 def test_the_bytes_of_a_walk_are_those_of_its_token() -> None:
-    """Ten hops on the karate graph were charged with fifty times their bytes, for notices."""
+    """Notices, which can take many times the token's bytes, are counted separately."""
     default, letters = (
         decentral.simulate(KARATE, algorithm={"name": "sa-srrw", "route": route}).curves
         for route in ("auto", "letters")
@@ -138,7 +138,7 @@ def test_a_run_with_letters_resumes_without_them(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 def test_the_wall_time_of_a_token_has_all_its_steps(tmp_path: Path) -> None:
-    """Each rank counted its own steps, and its wait at an evaluation as no training. So 18 s of steps took 15 s."""
+    """A rank's own steps are only a part of them, and its wait at an evaluation counts as training."""
     settings = {"algorithm": {"name": "mcgd", "visits": 1}, "optimizer": {"lr": 0.1}, "checkpoint": {}}
     place = Place(tmp_path, **settings, rounds=8, evaluate_every=1, least_gradient_s=0.03, diagnostics=[])
     lines = (place.on_ranks("run", wire="shared-memory") / "metrics.jsonl").read_text().splitlines()
@@ -203,7 +203,7 @@ def test_walks_that_weigh_losses_by_degrees_are_told(tmp_path: Path) -> None:
 
 
 def test_a_weighted_walk_goes_by_the_weights(tmp_path: Path) -> None:
-    """Tokens took every weight for 1, unlike those of `topology walk`. Other kernels use none, which is told."""
+    """Tokens use the weights as those of `topology walk` do. Other kernels use none, which is told."""
     (tmp_path / "pairs.txt").write_text("0 1 0.1\n1 2 0.8\n2 3 0.1\n")
     given = {"topology": {"name": "pairs.txt", "weights": "given", "directed": False}}
     with pytest.warns(UserWarning, match=r"pairs\.txt in proportion to the weights of their edges"):

@@ -256,7 +256,7 @@ def test_an_unsplit_segment_counts_as_the_frames_it_becomes(part: Part) -> None:
 
 
 def test_a_file_of_bandwidths_must_have_every_link(part: Part, tmp_path: Path) -> None:
-    """A link that the file lacked had no limit."""
+    """A link that the file lacks would have no limit."""
     file = tmp_path / "links.csv"
     file.write_text("from,to,Mbit/s\n0,1,5\n1,2,6\n")
     with pytest.raises(part("faults").LabError, match="no value for the link between the hosts 0 and 2; add one"):

@@ -50,7 +50,7 @@ def count_steps(folder: Path, published: int, settings: dict[str, Any]) -> int:
 @pytest.mark.long_except("D2, ring", "gossip, ring")
 @pytest.mark.parametrize("name", [*METHODS, "gradient tracking, ring", "gossip, tree"])
 def test_each_shipped_run_takes_the_steps_in_its_label(name: str, tmp_path: Path) -> None:
-    """D2 replaced the even ring's matrix by a lazy one, and took 95 steps for 57."""
+    """D2 must keep the even ring's matrix: with a lazy one it takes 95 steps instead of 57."""
     experiments = [cell.experiment for cell in list_cells(decentral.load("paper_relay"))]
     runs = [(experiment, method) for experiment in experiments for method in resolve_methods(experiment)]
     ((experiment, method),) = [run for run in runs if run[1].label.startswith(name)]

@@ -40,7 +40,7 @@ def test_a_simulated_asynchronous_run_does_not_pause_for_them(name: str, tmp_pat
 
 @ignore(NOTHING_LEFT)
 def test_an_asynchronous_run_on_ranks_is_checkpointed_too(tmp_path: Path) -> None:
-    """It wrote checkpoints only on a signal, so a crash lost all of its training."""
+    """With checkpoints only on a signal, a crash would lose all of its training."""
     place = Place(tmp_path, algorithm="swift", rounds=6, diagnostics=[], model="linear", partition="iid")
     run = place.on_ranks("run", wire="shared-memory", checkpoint={"interval_s": 1e-9})
     first = CheckpointStore(run).list_rounds()[0]

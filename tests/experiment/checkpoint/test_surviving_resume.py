@@ -79,7 +79,6 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
 def test_a_skipped_measurement_is_made_up_for(
     algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event_log: EventLog
 ) -> None:
-    """An asynchronous run used to end without any further evaluation or checkpoint."""
     find_result = GraphGroup._find_result
 
     def fail_once(group: GraphGroup, own: torch.Tensor, *more: Any) -> Any:
@@ -97,7 +96,6 @@ def test_a_skipped_measurement_is_made_up_for(
 
 @pytest.mark.long
 def test_a_signal_ends_a_segment_at_all_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With survive, only `checkpoint.every` made checkpoints."""
     place = Place(tmp_path, **SURVIVING, algorithm={"name": "ad-psgd", "max_delay": 0}, checkpoint={})
     asked = count()
     request = property(lambda _: CheckpointRequest(2 * (next(asked) > 12)), lambda *_: None)

@@ -17,7 +17,7 @@ def read_models(folder: Path, name: str) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("disks", ["abb", "aaa"])
 def test_a_repeated_run_keeps_the_earlier_models_on_every_disk(disks: str, tmp_path: Path) -> None:
-    """Only rank 0 moved the earlier run aside, so the ranks on other disks wrote over their models."""
+    """If only rank 0 moved the earlier run aside, the ranks on other disks would overwrite their models."""
     place = Place(tmp_path, checkpoint={}, baselines=[], diagnostics=[])
     create_run_folder(tmp_path / "a" / "run", "run")
 

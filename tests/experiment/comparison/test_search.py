@@ -31,7 +31,7 @@ def test_the_search_ends_when_no_move_helps() -> None:
 
 
 def test_the_search_leaves_a_rate_whose_neighbors_are_worse_by_chance() -> None:
-    """A baseline stayed at its first rate after 3 of its 12 trials, and so lost to gossip, which it can beat."""
+    """A baseline that stays at its first rate could lose to a method that it can beat."""
 
     def try_dented_bowl(settings: Settings, best: Candidate | None) -> Candidate:
         candidate = try_bowl(settings, best)
@@ -80,7 +80,7 @@ def test_seconds_to_a_loss_are_interpolated_in_their_logarithm() -> None:
 
 
 def test_a_poor_loss_is_worth_the_shortest_run() -> None:
-    """Two short runs of the limit with nearly equal losses made a method 500,000 times as fast as DDP."""
+    """Extrapolating from two short runs with nearly equal losses would give an absurd speed-up."""
     assert interpolate_seconds([(0.02, 3.65), (0.06, 3.645), (4.0, 2.2)], 3.7) == 0.02
 
 

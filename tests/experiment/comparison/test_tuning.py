@@ -15,7 +15,7 @@ def arrived(lr: float, rounds: float | None, score: float) -> Candidate:
 
 
 def test_the_fewest_rounds_to_the_target_win() -> None:
-    """The averaged model's accuracy chose rates at which nodes took twice as long to reach the target."""
+    """The averaged model's accuracy can favor rates at which nodes take longer to reach the target."""
     fast, late, never = arrived(1, 30, 0.90), arrived(2, 60, 0.99), arrived(3, None, 0.995)
     assert select_best([fast, late, never]).lr == 1
     assert select_best([arrived(1, None, 0.7), arrived(2, None, 0.8), arrived(3, None, 0.6)]).lr == 2

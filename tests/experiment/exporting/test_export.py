@@ -15,7 +15,7 @@ def source(round: int, accuracies: list[float | None]) -> RunModels:
 
 
 def test_the_best_node_of_an_earlier_evaluation_is_told() -> None:
-    """A checkpoint between two evaluations took the best node of the one before it, maybe of round 0, silently."""
+    """A checkpoint between two evaluations takes the best node of the one before it, which may be of round 0."""
     with pytest.warns(Notice, match="round 15 was not evaluated; using the node that was best after round 10"):
         model, about = select_model(source(15, [0.2, 0.4]), "best")
     assert (model["x"].item(), about["node"]) == (1.0, "1")
@@ -27,6 +27,6 @@ def test_the_best_node_of_the_same_round_needs_no_word() -> None:
 
 
 def test_an_average_says_how_many_nodes_it_is_of() -> None:
-    """It counted the dead."""
+    """Dead nodes do not count."""
     model, about = select_model(source(10, [0.2, None, 0.4]), "average")
     assert (model["x"].item(), about["nodes"]) == (1.0, "2")

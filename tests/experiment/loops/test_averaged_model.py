@@ -74,7 +74,7 @@ def ready_in(folder: Path, changes: dict[str, Any]) -> PreparedRun:
 @pytest.mark.long_except("gossip", "tokens", "a server")
 @ignore(BIASED)
 def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path) -> None:
-    """The average was evaluated with node 0's running statistics alone, and exported with the mean of all."""
+    """Evaluation and export must use the same running statistics for the average."""
     ready, run = ready_in(tmp_path, CASES[case]), tmp_path / "run"
     simulate_main_method(ready, run, "", lambda *_: None)
     last = read_evaluations(run / "metrics.jsonl")[-1]

@@ -116,7 +116,7 @@ def run_each(ready: list[PreparedRun], observe: Callable[[Evaluation], None]) ->
 )
 @ignore(TARGETS)
 def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections: dict[str, Any], fault: str) -> None:
-    """The ranks used to wait for neighbors that they alone had, or to average with weights of their own."""
+    """Otherwise ranks would wait for neighbors that they alone have, or average with weights of their own."""
     with pytest.raises(ConfigError, match=rf"node \d {fault}.*seed all random number generators"):
         run_each(by_each(tmp_path, **sections), lambda row: None)
 

@@ -190,7 +190,7 @@ def write_weights(folder: Path, label: str) -> None:
 def test_a_site_with_another_unit_is_named_and_trains_alone_on_its_own_scale(
     file: Path, label: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Scaled by the sums of all sites, its weights were nearly constant, and its data looked useless even alone."""
+    """Scaled by the sums of all sites, its weights would be nearly constant, and its data look useless even alone."""
     write_weights(file.parent, label)
     warnings.simplefilter("always", UnitWarning)
     run = simulate(file, data={"name": "site-{node}.csv", "test": "test-{node}.csv", "missing": "fill"})

@@ -63,7 +63,7 @@ def test_the_verdict_says_where_the_sides_differ(settings: Any, difference: str 
     ids=["one side", "both sides", "tuned"],
 )
 def test_the_terminal_says_what_may_explain_a_gain(settings: Any, line: str, tmp_path: Path) -> None:
-    """With one learning rate for all methods, gossip appeared to win, and nothing said why."""
+    """With one learning rate for all methods, gossip may only appear to win."""
     result = decentral.speedup(FREE_NETWORK | settings, simulated=True, tune="tune" in settings, out=tmp_path / "run")
     assert build_verdict(result.document).format_lines()[-1].partition(" The report")[0] == line
 

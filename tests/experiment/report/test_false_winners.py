@@ -1,7 +1,7 @@
 """Among copies of one method, a report rarely names a winner; a large difference is named at six seeds.
 
-The verdict took the best of all rows, and compared it with a baseline as if it had been the only one. Below six seeds,
-and for final scores and sweeps, it named the best median whatever the noise was.
+The best of many rows must not be compared with a baseline as if it were the only one. Noise also counts below six
+seeds, and for final scores and sweeps.
 """
 
 from collections.abc import Sequence

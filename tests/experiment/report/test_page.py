@@ -136,7 +136,7 @@ def test_a_page_is_the_same_each_time(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_the_seeds_of_free_runs_are_drawn_together_though_their_mean_steps_differ(tmp_path: Path) -> None:
-    """Aligned by these, each evaluation stood alone, and of three seeds that is fewer than half: no curve was drawn."""
+    """Aligned by these, each evaluation would stand alone, and one seed of three is too few to draw a curve."""
     write_comparison(tmp_path, [GOSSIP[0]])
     for seed, metrics in enumerate(sorted(tmp_path.glob("*/metrics.jsonl"))):
         went = AsynchronousProgress(steps=[1] * 16, staleness=[[]] * 16)
@@ -226,7 +226,7 @@ def test_units() -> None:
 
 @pytest.mark.long
 def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path) -> None:
-    """Left out, the two seeds that failed made the third one's speed-up that of the method, the best of all."""
+    """If the two seeds that fail were left out, the third one's speed-up would make the method the best of all."""
     mostly = Sketch("mostly fails", topology="ring", rate=0.1, round_s=0.001, fails_at={0: 100, 1: 100})
     comparison = write_comparison(tmp_path, [mostly, *EVERY])
     method = next(each for each in comparison.methods if each.name == "mostly fails")

@@ -87,7 +87,7 @@ def test_caveats_are_in_the_report_and_in_json(run_command: Command, tmp_path: P
     ids=["convex", "not convex", "metric"],
 )
 def test_the_verdict_ranks_by_what_the_experiment_measures(settings: Any, noun: str, key: str, tmp_path: Path) -> None:
-    """`paper_tokens` was decided by accuracy, the share of the larger class, though it measures the objective."""
+    """`paper_tokens` measures the objective; its accuracy is only the share of the larger class."""
     result = decentral.speedup(CONVEX | settings, simulated=True, out=tmp_path / "run")
     (best, name), (worst, _) = sorted((runs[0].curves[key][-1], name) for name, runs in result.runs.items())
     verdict = build_verdict(repeat_seeds(result.document))
@@ -110,7 +110,6 @@ def test_headers_say_which_clock_and_whose_model(changes: Any, clock: str, model
     [({"clock": "virtual"}, "virtual time", "worst node"), ({"target": None}, "wall time", "averaged model")],
 )
 def test_axes_say_which_clock_and_whose_model(changes: Any, clock: str, model: str, tmp_path: Path) -> None:
-    """They said "test accuracy" for the worst node's, and "training time" for virtual time."""
     comparison = write_comparison(tmp_path, [OURS], seeds=[0], **changes)
     pictures = {name: picture for name, _, picture in draw_main_curves(comparison, read_series(tmp_path, comparison))}
     (axes,) = pictures["accuracy-seconds"].axes

@@ -88,7 +88,7 @@ def list_marks(comparison: Comparison) -> dict[str, str]:
 
 
 def test_only_what_is_better_is_marked(tmp_path: Path) -> None:
-    """The highest median was marked in every column, also where it was chance."""
+    """A median may be the highest of its column by chance."""
     rival = replace(RIVAL, round_s=OURS.round_s, vectors=8)
     sketches = [replace(OURS, vectors=1), rival, replace(DDP, vectors=8)]
     tied = write_comparison(tmp_path / "tied", sketches, seeds=[*range(10)])

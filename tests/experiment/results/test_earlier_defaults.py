@@ -89,7 +89,7 @@ def test_so_do_the_missing_cells_of_a_sweep(is_earlier: bool, tmp_path: Path) ->
 def test_runs_and_comparisons_agree_on_what_the_user_has_given(
     given: dict[str, Any], kept: tuple[Any, int], tmp_path: Path
 ) -> None:
-    """A run dropped a given `max_slowdown: 12`, and a comparison took null for a given value."""
+    """`max_slowdown: 12` counts as given, and null does not."""
     (tmp_path / "started.json").write_text(format_start(has_earlier_defaults=True))
     experiment = validate_sections(algorithm={"name": "streaming", **given})
     run = keep_run_defaults(experiment, {"algorithm": {"name": "streaming", "outer_momentum": None}})

@@ -166,7 +166,7 @@ def test_nodes_are_tested_on_their_own_view_where_that_is_asked(tmp_path: Path) 
 
 
 def test_a_model_without_numbers_is_right_nowhere(tmp_path: Path) -> None:
-    """argmax takes NaN for the largest: a model that had diverged had the accuracy of always answering class 0."""
+    """argmax takes NaN for the largest, so a diverged model would have the accuracy of always answering class 0."""
     ready = prepared(tmp_path)
     row = evaluated(ready, dict.fromkeys(range(ready.nodes), torch.full_like(ready.task.initial_vector(), torch.nan)))
     assert (row.accuracy, row.node_accuracy, row.test_loss) == (0.0, [0.0] * ready.nodes, None)

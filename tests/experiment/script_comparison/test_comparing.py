@@ -171,7 +171,7 @@ def print_events(*values: tuple[int, float]) -> list[dict[str, object]]:
 
 
 def test_the_last_rank_that_prints_decides() -> None:
-    """A run was timed by its best rank: the lines of all ranks were read as those of one."""
+    """Reading the lines of all ranks as those of one would time a run by its best rank."""
     target, mixed = Target.parse("loss=0.3", "loss: (.*)"), [(1.0, 0.1)]
     fast, slow, never = print_events((1, 0.1)), print_events((1, 0.9), (5, 0.2)), print_events((1, 0.9))
     for_all = print_events((1, 0.1), (1, 0.9), (2, 0.1), (2, float("nan")), (3, 0.2), (3, 0.1))
@@ -233,7 +233,7 @@ def test_losses_are_to_fall_and_scores_to_rise(text: str, is_least: bool) -> Non
 
 
 def test_no_direction_is_guessed_from_a_part_of_a_name() -> None:
-    """`answer_accuracy` has "wer" in it, so a score that never passed 0.2 had reached 0.9 at once."""
+    """`answer_accuracy` has "wer" in it. If lower counted as better, a score of 0.2 would reach 0.9 at once."""
     for name in ("answer_accuracy", "cancer_auc", "power", "confidence", "cross_entropy", "kl", "loss_scale", "val"):
         with pytest.raises(ConfigError, match=f"found no direction for {name}"):
             Target.parse(f"{name}=0.9")
@@ -261,7 +261,7 @@ def test_variants(text: str, variant: Variant) -> None:
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_runs_that_lacked_processor_time_name_no_winner(tmp_path: Path) -> None:
-    """A busy machine was only a note below the claim. Older records have the load in place of the wait."""
+    """Older records have the load in place of the wait."""
     found, _ = compare(tmp_path, repetitions=1)
 
     def judge(cores: int = 64, **changes: float | None) -> tuple[str, str]:

@@ -72,7 +72,7 @@ def test_an_unchanged_script_gets_its_ratio_after_ten_steps(kind: str, decentral
 
 
 def test_a_rank_writes_into_the_folder_of_its_own_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a `decentral compare` on each host, the second found no log, and went on to a run without the first."""
+    """With a `decentral compare` on each host, each looks for the logs in its own folder."""
     of_first = json.dumps({MEASUREMENT: Measurement("first", steps=5).to_json()})
     ranks = SimpleNamespace(broadcast_text=lambda *_: of_first)
     assert Overrides.of_job(ranks).measurement == Measurement("first", steps=5)

@@ -74,7 +74,6 @@ def test_a_free_network_scales_on_the_ideal_line(scaling: decentral.SweepResult)
 def test_omitted_plots_are_counted(
     scaling: decentral.SweepResult, count: int, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Symptom: the page said "1 figures"."""
     monkeypatch.setattr(joint_page, "choose_panels", lambda table, _: (choose_panels(table)[0][:1], count))
     copies = [shutil.copytree(scaling.folder / name, tmp_path / name) for name in ("n1", "n4")]
     assert text in decentral.SweepResult(*copies).write_report().read_text()

@@ -56,7 +56,6 @@ def test_there_is_no_critical_size_beyond_the_runs_that_reached_the_target() -> 
 
 
 def test_a_sweep_of_batches_and_delays_has_both_speedups_and_the_estimate(decentral: Command, tmp_path: Path) -> None:
-    """A sweep over the delay printed times and no speed-up."""
     cases = [{"case": "serial"}, {"case": "batch", "batch_size": 16}, {"case": "delay", "algorithm.delay": 2}]
     folder = run_sweep(tmp_path, sweep={"parallelism": cases})
     document = decentral("report", "run", "--json").json
@@ -108,7 +107,6 @@ def test_curves_begin_at_the_smallest_run_that_arrives_and_need_no_estimate(
     ],
 )
 def test_other_sweeps_have_no_such_curves(settings: dict[str, Any], tmp_path: Path) -> None:
-    """Symptom: a sweep over a delay of models estimated the gradient noise, which no curve then showed."""
     report = read_joint_report([run_sweep(tmp_path, **settings)])
     assert report.saturations == []
     assert bool(report.noises) == (settings.get("target") == 1.0)  # only the results show that a target is missed

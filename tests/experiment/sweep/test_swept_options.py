@@ -40,7 +40,7 @@ def read_with_six_seeds(*folders: Path) -> JointReport:
 
 
 def test_a_swept_option_gives_one_row_everywhere(decentral: Command, tmp_path: Path) -> None:
-    """The label has the option's value, so each cell was another method, and the table a diagonal."""
+    """The label has the option's value, so rows by label would make each cell another method."""
     folder = run_sweep(tmp_path / "run", algorithm=DELAYED, sweep={"algorithm.delay": [0, 2]})
     table, *_, verdict = decentral("report", "run").out.split("\n\n")
     assert [row.split()[0] for row in table.splitlines()[2:]] == ["delayed-dsgd"]
@@ -94,7 +94,7 @@ TIMED |= {"baselines": [{"algorithm": "allreduce"}]}
 
 
 def test_a_single_node_is_left_out_of_the_verdict_on_speedups(tmp_path: Path) -> None:
-    """The highest speed-up was 1.00x, in the cell without communication."""
+    """Its cell has no communication, so its 1.00x would be the highest speed-up."""
     slow_links = {"clock": {"gradient_s": 1, "latency_s": 1}}
     report = read_with_six_seeds(run_sweep(tmp_path / "run", **TIMED | slow_links, sweep={"nodes": [1, 3]}))
     assert report.verdict.sentences[0].startswith("dsgd at nodes=3 is ")
@@ -103,7 +103,6 @@ def test_a_single_node_is_left_out_of_the_verdict_on_speedups(tmp_path: Path) ->
 
 
 def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> None:
-    """Its lines named no run, its tables were headed by `limit`, and the free network was the fastest method."""
     settings = BASE | TIMED | {"nodes": 4, "topology": {"name": "edges", "edges": [[0, 1], [1, 2], [2, 3]]}}
     on_graph = {"clock": {"gradient_s": 1, "network": "graph"}, "limit": True, "budget_s": 4}
     api.speedup(settings, simulated=True, out=tmp_path / "a")

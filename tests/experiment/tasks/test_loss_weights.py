@@ -69,7 +69,7 @@ def prepare_loss(folder: Path, loss: str, **settings: Any) -> PreparedRun:
 
 
 def test_all_parts_add_up_to_the_loss_of_the_batch(tmp_path: Path) -> None:
-    """The weighted mean of one sample cancels its weight, and parts were weighted by their number of samples."""
+    """The weighted mean of one sample cancels its weight, so parts cannot be weighted by their number of samples."""
     for name in [*LOSSES][:-1]:
         task = replace(prepare_loss(tmp_path, name).task, pass_size=2)
         objective, x, (inputs, targets) = task.build_objective(0), task.initial_vector(), task.samples(0)

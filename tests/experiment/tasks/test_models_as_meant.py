@@ -41,7 +41,7 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @ignore(*OF_SOME_METHODS, "trust-distillation learns from other nodes from round 5 on")
 def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: list[str], tmp_path: Path) -> None:
-    """A model from `from_pretrained` trained without dropout, and other passes took up to 1024 samples."""
+    """A model from `from_pretrained` comes in evaluation mode, without dropout."""
     for name in names:
         PASSES.clear()
         settings = choose_settings(name)

@@ -39,7 +39,7 @@ def list_rates(**settings: object) -> list[float]:
 
 @for_each(name=[name for name, path in SHORT_OPTIMIZERS.items() if name != "sgd" and "Lookahead" not in path])
 def test_an_optimizer_without_lr_has_its_own_default(name: str) -> None:
-    """AdamW ran with lr 0.1, a hundred times its own default, and learned nothing."""
+    """At lr 0.1, a hundred times its own default, AdamW would learn nothing."""
     own = resolve_name(SHORT_OPTIMIZERS[name])([torch.nn.Parameter(torch.eye(2))]).param_groups[0]["lr"]
     assert decentral.load(SETTINGS, optimizer=name).experiment.optimizer.lr == own
 
@@ -68,7 +68,7 @@ def test_an_own_optimizer_has_its_default_or_needs_lr(tmp_path: Path, monkeypatc
 
 
 def test_changes_of_the_rate_after_the_last_round_are_told() -> None:
-    """`at: [30, 60]`, meant as epochs or left from a longer run, changed nothing without a word."""
+    """`at: [30, 60]` may be meant as epochs, or be left from a longer run."""
     schedule = {"name": "step", "at": [5, 30, 60], "warmup": 11}
     with pytest.warns(Notice, match=r"has at: 30, at: 60, warmup: 11, in rounds, but the run has only 10$"):
         report_late_changes(validate_sections(optimizer={"schedule": schedule}).optimizer, 10)

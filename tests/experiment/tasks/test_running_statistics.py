@@ -49,7 +49,7 @@ def build_place(folder: Path, case: str) -> Place:
 @ignore("--model best. round 4 was not evaluated")
 @ignore(*OF_SOME_METHODS)
 def test_a_model_that_no_node_has_followed_has_the_statistics_of_the_data(case: str, tmp_path: Path) -> None:
-    """A token's model had the mean statistics of nodes that had seen three batches each: 76 % in place of 96 %."""
+    """The mean statistics of nodes that have seen few batches each do not fit a token's model."""
     run = build_place(tmp_path, case).simulate("run")
     for checkpoint in (None, "round-4"):
         source = load_run_models(run, checkpoint)

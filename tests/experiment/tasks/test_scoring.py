@@ -116,7 +116,7 @@ def test_ignored_targets_change_no_score(tmp_path: Path, changes: tuple[str, ...
     [("own:masks", "own:segment"), ("{name: own:masks, channels_last: true}", "{name: own:segment, last: true}")],
 )
 def test_pixels_without_a_class_are_ignored(tmp_path: Path, data: str, model: str) -> None:
-    """255 marks them in Cityscapes and VOC; it was a target out of bounds, or made 256 classes of two."""
+    """255 marks them in Cityscapes and VOC. As a class, it would be out of bounds, or make 256 classes of two."""
     task = build(tmp_path, f"data={data}", f"model={model}", "metric=own:error")
     assert (task.data.classes, task.data.ignored) == (2, 255)
     found = score(task.build_module(), task.data, task.metric)
@@ -173,7 +173,7 @@ def test_what_cannot_be_scored_is_refused(tmp_path: Path, change: str, told: str
 
 
 def test_a_metric_that_refuses_a_diverged_model_has_no_value(tmp_path: Path) -> None:
-    """Libraries refuse NaN: that would have hidden the message which names the node that diverged."""
+    """Libraries refuse NaN, and their error would hide the message that names the diverged node."""
     task = build(tmp_path, "metric={name: own:picky, better: lower}")
     module = task.build_module()
     assert score(module, task.data, task.metric).metric == 1

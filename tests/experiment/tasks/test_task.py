@@ -22,7 +22,7 @@ RUN = "{nodes: 4, rounds: 1, model: linear, algorithm: dsgd, topology: ring, bat
 
 
 def test_a_partition_of_data_that_comes_split_is_refused(tmp_path: Path) -> None:
-    """The samples stayed where the data had them, and `partition` was passed over."""
+    """The samples stay where the data has them, so `partition` would have no effect."""
     (tmp_path / "comes_split.py").write_text(SPLIT)
     file = tmp_path / "run.yaml"
     file.write_text(RUN.replace("DATA", "comes_split:load").replace("BATCH", "4"))
@@ -84,7 +84,6 @@ CLASSES = "data={name: MODULE:load, targets: classes}"
 )
 @ignore(TARGETS)
 def test_a_model_that_does_not_fit_the_data_is_refused(tmp_path: Path, overrides: list[str], told: str) -> None:
-    """Two outputs for one target ended in `RuntimeError: shape '[2, 2]' is invalid for input of size 2`."""
     module = f"fits_not_{abs(hash(tuple(overrides)))}"
     (tmp_path / f"{module}.py").write_text(OWN)
     file = tmp_path / "run.yaml"

@@ -46,7 +46,7 @@ class Tagged(torch.optim.SGD):
 
 
 def test_state_that_cannot_be_stored_is_refused_before_training(tmp_path: Path) -> None:
-    """Checkpoints omitted it with a warning, so that a resumed run differed."""
+    """If checkpoints omitted it, a resumed run would differ."""
     place = Place(tmp_path, **FOUR_ROUNDS, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
     with pytest.raises(ConfigError, match=r"cannot hold state\.local\.optimizer\.tag.*interval_s: null"):
         place.simulate("run", checkpoint={})
@@ -89,7 +89,7 @@ def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_pat
     ids=lambda section: section["name"],
 )
 def test_pulling_weights_back_does_not_fight_the_mixing(case: str, algorithm: Any, tmp_path: Path) -> None:
-    """A rotational step that restored norms at once diverged: it and the mixing each corrected the same error."""
+    """A rotational step that restored norms at once would diverge: it and the mixing would correct the same error."""
     place = Place(tmp_path, nodes=4, rounds=120, evaluate_every=120, checkpoint={}, algorithm=algorithm)
     first, last = metrics(run := place.simulate("run", optimizer=CASES[case], diagnostics=[]))
     assert last["test_loss"] < 0.9 * first["test_loss"]
