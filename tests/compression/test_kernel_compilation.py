@@ -56,7 +56,7 @@ def list_compilations(results: dict[str, Any], *cases: str) -> list[dict[str, An
 
 
 def test_all_kernels_compile_and_round_each_operation_by_itself(results: dict[str, Any]) -> None:
-    """Triton 3.4 made `div.rn.ftz` of a division, which flushes subnormal numbers to zero."""
+    """Triton 3.4 makes `div.rn.ftz` of a division, which flushes subnormal numbers to zero."""
     compilations = list_compilations(results)
     assert len({compilation["name"] for compilation in compilations}) == KERNELS
     assert [compilation for compilation in compilations if compilation["inexact"]] == []
@@ -67,31 +67,31 @@ def test_all_kernels_compile_and_round_each_operation_by_itself(results: dict[st
 
 
 def test_groups_of_all_sizes_share_a_kernel(results: dict[str, Any]) -> None:
-    """The owner's kernel unrolled the offers, so each lost member cost a compilation of up to 21 s within a step."""
+    """If the owner's kernel unrolled the offers, each lost member would cost a compilation within a step."""
     assert [compilation["caller"] for compilation in list_compilations(results, "groups")] == ["nobody"]
     assert results["groups"]["launches"] == {"sweep._sweep": 4}  # all but the first, for which torch stood in
 
 
 def test_nodes_of_all_degrees_share_their_kernels(results: dict[str, Any]) -> None:
-    """The quasi-global momentum had a kernel for each number of neighbors."""
+    """The quasi-global momentum needs no kernel for each number of neighbors."""
     assert [compilation["caller"] for compilation in list_compilations(results, "degrees")] == ["nobody"] * 2
 
 
 def test_streams_read_words_and_vectors_at_any_length(results: dict[str, Any]) -> None:
-    """Messages were read byte by byte, and the vectors of 9001 numbers here one number at a time."""
+    """Messages are not read byte by byte, nor the vectors of 9001 numbers here one number at a time."""
     for compilation in list_compilations(results, "groups", "passes"):
         assert 1 not in compilation["load_bytes"]
         assert 16 in compilation["load_bytes"]
 
 
 def test_compressors_read_vectors_at_any_length(results: dict[str, Any]) -> None:
-    """A length that is no multiple of 16 lost all vector loads. Those named here may read no vector of floats."""
+    """A length that is no multiple of 16 can lose all vector loads. Those named here may read no vector of floats."""
     narrow = {each["name"] for each in list_compilations(results, "compressors") if 16 not in each["load_bytes"]}
     assert narrow <= {"quantizer._decode", "quantizer._join", "random_words._draw"}
 
 
 def test_compressors_and_trees_compile_only_at_the_start(results: dict[str, Any]) -> None:
-    """Each way to encode was compiled at its first use, and again for another alignment or a weight of 0."""
+    """No way to encode is compiled at its first use, or again for another alignment or a weight of 0."""
     assert {compilation["caller"] for compilation in list_compilations(results, "compressors", "trees")} == {"start"}
     names = Counter(compilation["name"].partition(".")[2] for compilation in list_compilations(results, "trees"))
     rotating = dict.fromkeys(["measure_rows", "measure_columns", "_encode_levels", "_decode_levels"], 4)
@@ -99,13 +99,13 @@ def test_compressors_and_trees_compile_only_at_the_start(results: dict[str, Any]
 
 
 def test_no_step_of_a_job_waits_for_the_compiler(cache: str) -> None:
-    """The first steps compiled each kernel as they came to it, while the neighbors' deadlines ran."""
+    """The neighbors' deadlines run while a step waits."""
     compilations = list_compilations(run_cases("sm_90", "jobs", TRITON_CACHE_DIR=cache))
     assert {compilation["caller"] for compilation in compilations} == {"start", "nobody"}
 
 
 def test_kernels_are_cached_by_host_and_a_failing_cache_stops_no_step(tmp_path: Path) -> None:
-    """All hosts wrote to the cache in the user's home, and an error of its file system ended the job."""
+    """Hosts may share the user's home, and its file system may fail."""
     run_cases("sm_90", "trial failure", HOME=str(tmp_path), TMPDIR=str(tmp_path))
     (folder,) = {path.parents[1] for path in tmp_path.rglob("*.cubin")}
     assert folder.name.endswith(socket.gethostname())

@@ -1,4 +1,4 @@
-"""A mistake in a script's arguments gave some fifty lines of traceback, exit code 1, and advice in YAML's syntax."""
+"""A mistake in a script's arguments gives one line, exit code 2, and advice in Python's syntax."""
 
 import sys
 from pathlib import Path

@@ -108,7 +108,7 @@ def check_statistics_and_one_line() -> None:
 
 
 def check_a_review_waits_for_the_steps_that_are_under_way() -> None:
-    """Models that share a state take a step each in one backward pass, and the review found none that was finished."""
+    """Models that share a state take a step each in one backward pass, so the review may find none finished."""
     state = decentral.TreeState()
     given = draw([(5,)])
     models = [add_hook(Prescribed(given), state, init_sync=False) for _ in range(FIRST_REVIEW)]

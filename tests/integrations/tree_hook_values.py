@@ -116,7 +116,7 @@ def check_errors_of_a_nonfinite_step_are_discarded() -> None:
 
 
 def check_models_that_share_a_state_forget_their_overflows() -> None:
-    """The step after an overflow was the other model's, so the first kept errors that were not finite, for ever."""
+    """The step after an overflow is the other model's. The first must still drop its errors that are not finite."""
     for bits in select_rows((2, 0.3)):
         state = TreeState(bits=bits)
         first, second = (build_average(draw(SHAPES[:1]), state) for _ in range(2))

@@ -235,7 +235,7 @@ def test_a_schedule_may_connect_the_nodes_late(tmp_path: Path) -> None:
 
 
 def test_weights_by_which_nodes_never_agree() -> None:
-    """Models only moved around a directed cycle, or were swapped in turn, and the run ended as if all were well."""
+    """Models would only move around a directed cycle, or be swapped in turn, and the run would seem fine."""
     cycle = nx.DiGraph([(0, 1), (1, 2), (2, 0)])
     one, other = (nx.Graph([(0, at), (2, 4 - at)]) for at in (1, 3))
     for graphs, nodes in ([cycle], 3), ([one, other], 4):

@@ -1,4 +1,4 @@
-"""Files as public collections and older programs have them, which were refused; and files that can be read two ways."""
+"""Files as public collections and older programs have them, and files that can be read two ways."""
 
 import json
 from pathlib import Path

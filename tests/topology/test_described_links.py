@@ -58,7 +58,7 @@ def write_path(folder: Path, name: str, **attributes: tuple[Any, Any]) -> Path:
 
 @for_each(name=["duplex.json", "duplex.dot", "duplex.gml", "duplex.graphml"])
 def test_links_in_both_directions_are_an_undirected_graph(tmp_path: Path, name: str) -> None:
-    """Spanning trees and `auto` refused such a file as directed, just after a notice had called it undirected."""
+    """Spanning trees and `auto` must accept a file that the notice calls undirected."""
     arcs = [(0, 1, 80), (1, 0, 40), (1, 2, 5), (2, 1, 5)]
     graph = nx.DiGraph([(i, j, {"capacity": mbit}) for i, j, mbit in arcs])
     texts = {
@@ -94,7 +94,7 @@ def test_a_link_in_one_direction_is_named(tmp_path: Path) -> None:
     ],
 )
 def test_a_unit_that_is_missing_or_impossible_is_asked_for(tmp_path: Path, attributes: Any, meant: Any) -> None:
-    """Bits were read as megabits and milliseconds as seconds; other columns were dropped, and defaults decided."""
+    """Otherwise bits would be read as megabits and milliseconds as seconds, or defaults would replace a column."""
     for file in (write_path(tmp_path, name, **attributes) for name in ("a.gml", "a.csv")):
         unit, *_ = follow(fault(read_network, file))
         assert list_values(read_network(file, unit)) == meant
@@ -145,7 +145,7 @@ def test_lengths_without_a_unit_do_not_make_a_graph_the_network(tmp_path: Path) 
 
 
 def test_distances_of_a_drawing_are_no_latencies(tmp_path: Path) -> None:
-    """TopoHub computes `dist` from pixels too, which gave a city's network latencies of 90 ms."""
+    """TopoHub computes `dist` from pixels too, which would give a city's network latencies of 90 ms."""
     for x, is_drawing in ((700.0, True), (7.0, False)):
         graph = nx.Graph([(0, 1, {"capacity": 300, "dist": 200}), (1, 2, {"capacity": 5, "dist": 400})], demands={})
         for node in graph:

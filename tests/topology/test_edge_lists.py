@@ -53,7 +53,6 @@ FORMATS = [("a.edgelist", str), ("a.txt", str), ("a.csv", table), ("a.json", lin
 
 @for_each_row(("name", "write"), FORMATS)
 def test_the_user_says_whether_a_list_is_directed(tmp_path: Path, name: str, write: Any) -> None:
-    """A list of one-way links ran with links both ways, and there was no way to say otherwise."""
     path = written(tmp_path, name, write(RING))
     with pytest.warns(Notice, match=f"^{name}: 3 edges, undirected{OPTION}$"):
         assert load(path).row(0).sources == (1, 2)
@@ -154,7 +153,7 @@ def list_named_edges(path: Path) -> set[frozenset[str]]:
 
 
 def test_the_separator_is_the_one_that_leaves_names_whole(tmp_path: Path) -> None:
-    """`a,1 a,2` was split at its commas, which made a weighted tree of five nodes out of a cycle of four."""
+    """Split at its commas, `a,1 a,2` would make a weighted tree of five nodes out of a cycle of four."""
     cycle = nx.cycle_graph(["a,1", "a,2", "b,1", "b,2"])
     for write in (partial(nx.write_edgelist, data=False), nx.write_weighted_edgelist):
         write(cycle, tmp_path / "a.txt")
@@ -169,7 +168,7 @@ def test_the_separator_is_the_one_that_leaves_names_whole(tmp_path: Path) -> Non
 
 @for_each_row(("text",), [("source target\nsource a\na target\n",), ("a source\nsource target\na target\n",)])
 def test_an_edge_between_source_and_target_is_not_dropped(tmp_path: Path, text: str) -> None:
-    """It was taken for a header, and the edges above it for titles."""
+    """It looks like a header, and the edges above it like titles."""
     with pytest.raises(ConfigError, match=r"may be a header or an edge.*the header `from to`"):
         read_file(written(tmp_path, "a.txt", text))
     for clear in (f"from to\n{text}", text.replace("\n", " 0.5\n")):
@@ -177,7 +176,7 @@ def test_an_edge_between_source_and_target_is_not_dropped(tmp_path: Path, text: 
 
 
 def test_a_saved_adjacency_list_shows_that_it_is_directed(tmp_path: Path) -> None:
-    """It was read as undirected, although NetworkX lists no undirected edge in the later of its nodes' lines."""
+    """NetworkX lists no undirected edge in the later of its nodes' lines."""
     path = tmp_path / "a.adjlist"
     nx.write_adjlist(nx.cycle_graph(3, nx.DiGraph), path)
     with pytest.warns(Notice, match="3 edges, directed, as NetworkX has saved it.*`directed: false`"):

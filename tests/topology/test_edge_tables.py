@@ -76,7 +76,7 @@ def read(path: Path, attribute: str = "rate", scale: float = 1e-6, **options: An
     ],
 )
 def test_each_header_is_read_however_the_table_was_saved(tmp_path: Path, text: str) -> None:
-    """`1.900` between semicolons was 1.9 beside `50,5`, and `from_node` was no header."""
+    """`1.900` between semicolons is not 1.9 beside `50,5`, and `from_node` is a header."""
     for way, save in WAYS_TO_SAVE.items():
         (tmp_path / "a.csv").write_bytes(save(text).encode())
         assert read(tmp_path / "a.csv", nodes=3) == MEANT, way
@@ -120,7 +120,6 @@ def test_the_names_of_a_matrix_are_matched_as_in_a_table_of_bandwidths(tmp_path:
     ],
 )
 def test_the_command_of_the_refusal_converts_the_file(tmp_path: Path, name: str, text: str, form: str) -> None:
-    """They were refused for their suffix, or with the advice to change the delimiter."""
     for ends in ("\n", "\r\n"):
         (tmp_path / name).write_text(text, newline=ends)
         told = fault(read, tmp_path / name)

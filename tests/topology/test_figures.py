@@ -59,7 +59,7 @@ def heads(axes):
 
 
 def test_a_drawn_schedule_says_what_its_matrices_are():
-    """A dataclass field once left the abstract property `kind` open, so that no drawn schedule could be made."""
+    """A dataclass field can leave the abstract property `kind` open, and then no drawn schedule can be made."""
     assert drawn_anew().schedule.kind == "symmetric"
 
 

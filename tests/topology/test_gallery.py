@@ -216,7 +216,7 @@ BUILD = "import networkx as nx\n\n\ndef build(nodes):\n    return nx.path_graph(
 
 
 def test_another_file_that_may_have_been_meant(tmp_path, monkeypatch):
-    """Somebody's changed copy of ring.py lay beside the experiment, and `topology: ring` took the gallery's."""
+    """A changed copy of ring.py may lie beside the experiment, while `topology: ring` takes the gallery's."""
     written(tmp_path, "ring.py", BUILD)
     with pytest.warns(UserWarning, match=r"the gallery's own is used, not .*; to use the latter, write \./ring\.py"):
         load("ring", 8, tmp_path)
@@ -241,7 +241,7 @@ def test_names_that_are_nearly_right(tmp_path, more, message):
 
 
 def test_a_graph_that_is_drawn_without_a_seed(tmp_path):
-    """A simulation ran on a graph that nobody could have again."""
+    """Nobody could repeat a simulation on such a graph."""
     text = "import networkx as nx\n{}\n\ndef build(nodes):\n    return nx.random_regular_graph(3, nodes{})\n"
     written(tmp_path, "mine.py", text.format("", ""))
     with pytest.raises(ConfigError, match="build returns different edges on each call"):

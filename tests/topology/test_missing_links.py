@@ -27,7 +27,7 @@ def read(folder: Path, text: str, key: str = "rates", **keys: Any) -> LinkTable:
 
 @for_each(text=[PAIRS, f"{PAIRS}\n0,2,n/a", MATRIX])
 def test_a_link_without_a_bandwidth_is_refused(tmp_path: Path, text: str) -> None:
-    """It had no limit, so that the methods which used it seemed fast."""
+    """It would have no limit, so that the methods which use it would seem fast."""
     assert "no bandwidth between the nodes 0 and 2; add it, or set `rate_bit_s`" in fault(read, tmp_path, text)
     assert read(tmp_path, text, rate_bit_s="unlimited").rates[0] == [inf, 5e6, inf]
     assert read(tmp_path, text, rate_bit_s="1mbit").rates[0] == [inf, 5e6, 1e6]
@@ -82,7 +82,7 @@ def test_a_number_that_can_be_read_in_two_ways_needs_decimal(tmp_path: Path, tex
 
 @pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 def test_a_graph_whose_edge_lacks_a_bandwidth_is_refused(tmp_path: Path) -> None:
-    """All its bandwidths were dropped, and the run had links without a limit."""
+    """Without its bandwidths, the run would have links without a limit."""
 
     def read_rates(experiment: Experiment) -> list[float]:
         return read_links(experiment.transport.emulate, 3, tmp_path).rates[1]
@@ -99,7 +99,7 @@ def test_a_graph_whose_edge_lacks_a_bandwidth_is_refused(tmp_path: Path) -> None
 
 
 def test_a_listed_link_keeps_the_values_that_it_does_not_give() -> None:
-    """A link that was only given a latency or a loss lost its limit."""
+    """A link that is only given a latency or a loss keeps its limit."""
     links = [{"between": [0, 1], "latency_s": "50ms"}, {"between": [0, 2], "loss": 0.1}]
     clock = validate_sections(clock={"rate_bit_s": "10mbit", "latency_s": "2ms", "links": links}).clock
     table = read_links(clock, 3)

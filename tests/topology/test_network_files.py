@@ -43,7 +43,7 @@ def list_edges(file: Path, text: str) -> set[str]:
     ],
 )
 def test_graphviz_has_the_edges_that_it_draws(tmp_path: Path, text: str, edges: str) -> None:
-    """Braces ended a statement, so that `0 -- {2 3}` lost its edges, and ports became nodes."""
+    """Braces do not end a statement, so `0 -- {2 3}` has two edges. Ports are no nodes."""
     assert list_edges(tmp_path / "a.dot", text) == set(edges.split())
 
 
@@ -101,7 +101,7 @@ def test_measured_latencies_are_an_undirected_graph(tmp_path: Path, decentral: C
 
 
 def test_parallel_links_count_once(tmp_path: Path) -> None:
-    """Networks of providers list each cable, and were refused in every format."""
+    """Networks of providers list each cable."""
     graph = nx.MultiGraph([(0, 1, {"speed": 1}), (0, 1, {"speed": 10}), (1, 2, {"speed": 1})])
     (tmp_path / "a.gml").write_text("\n".join(nx.generate_gml(graph)).replace("multigraph 1", ""))
     (tmp_path / "a.json").write_text(json.dumps(nx.node_link_data(graph)))

@@ -1,4 +1,4 @@
-"""Pajek's networks are read by the format's rules. NetworkX's reader lost edges, directions and vertices."""
+"""Pajek's networks are read by the format's rules. NetworkX's reader loses edges, directions and vertices."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
 """The law of graph files: what NetworkX saves is read back as that graph, or refused if the file cannot tell.
 
-`(0, 0) (0, 1)`, an edge of a grid, was read as two edges, and adjacency lists lost their nodes without neighbors.
+For example, `(0, 0) (0, 1)` is one edge of a grid, and adjacency lists keep their nodes without neighbors.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""A graph that is too large is refused before it is built. Four lines of Matrix Market once took 3 GB."""
+"""A graph that is too large is refused before it is built. Four lines of Matrix Market can take 3 GB."""
 
 import json
 from pathlib import Path

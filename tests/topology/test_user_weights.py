@@ -53,7 +53,7 @@ def schedule(turn, nodes):
 
 @pytest.mark.parametrize("name", ["w.npy", "w.txt", "w.csv", "w.py", "turns.py"])
 def test_weights_that_are_left_aside_are_told_of(tmp_path: Path, name: str) -> None:
-    """A doubly stochastic matrix was replaced by metropolis weights without a word."""
+    """Metropolis weights must not replace a doubly stochastic matrix without a word."""
     np.save(tmp_path / "w.npy", W)
     (tmp_path / "w.txt").write_text("0 1 0.2\n1 2 0.1\n")
     (tmp_path / "w.csv").write_text("0,1,0.2\n1,2,0.1\n")
@@ -128,7 +128,7 @@ def test_positions_that_no_picture_can_use() -> None:
 
 
 def test_a_matrix_in_float32_can_be_used_as_it_is(tmp_path: Path) -> None:
-    """Its rows sum to 1 within 1e-8, and `weights: given` refused it."""
+    """Its rows sum to 1 only within 1e-8, which `weights: given` must accept."""
     np.save(tmp_path / "w.npy", W.astype(np.float32))
     with pytest.warns(Notice, match="use `weights: given` to apply them"):
         load(tmp_path, "w.npy")

@@ -123,14 +123,14 @@ def test_small_fragments_share_messages_while_an_eighth_is_in_flight(owned: int,
 
 
 def test_a_slow_link_is_not_taken_for_a_long_one() -> None:
-    """The first pings waited behind fragments, so the window grew, and changes came later than they had to."""
+    """Pings that wait behind fragments would make the window grow, and changes come later than they have to."""
     found = Job("{nodes: 4, groups: [[0, 1, 2, 3]]}", lambda *_: (800.0, 0.01)).read_at(60)
     assert found["round_trip_s"] < 2.5  # a ping takes 0.66, and a fragment of 2 bits 4.2
     assert found["window"] == 1
 
 
 def test_a_pause_of_a_member_does_not_make_the_others_wait_out_its_next() -> None:
-    """Late answers counted as usual ones, so nodes that came and went stopped the stream for most of the time."""
+    """If late answers counted as usual ones, nodes that come and go would stop the stream for most of the time."""
     pace = Pace(step_s=1.0)
     pace.meet(1, 0.0)
     for began_s, now_s in (0, 2), (2, 102), (90, 103):  # in time; late, after a pause; a probe during that

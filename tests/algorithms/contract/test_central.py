@@ -83,8 +83,8 @@ def error(equations: Equations, problem: Quadratics, lr: float, rounds: int) -> 
 )
 @pytest.mark.long
 def test_where_unequal_data_leave_it(equations: Equations, least: float, most: float) -> None:
-    """With exact gradients and a fixed rate. In 20,000 rounds no more happens: it was 5e-29, 2.5, 5e-30 and 11 for
-    targets b_i three times as far apart, whose squares these errors go with."""
+    """With exact gradients and a fixed rate. In 20,000 rounds no more happens: the errors are 5e-29, 2.5, 5e-30 and 11
+    for targets b_i three times as far apart, whose squares these errors go with."""
     assert least <= error(equations, unequal(), lr=0.05, rounds=3000) <= most
 
 

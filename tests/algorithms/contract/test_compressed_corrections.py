@@ -226,7 +226,7 @@ IN_FLOAT32: dict[str, tuple[Algorithm, str]] = {
 
 @pytest.mark.parametrize(("method", "name"), IN_FLOAT32.values(), ids=IN_FLOAT32)
 def test_corrections_keep_their_sum_in_float32(method: Algorithm, name: str) -> None:
-    """With flows in float32 they were off by 1e-6 after 60 rounds, and by more in every round."""
+    """With flows in float32 they would be off by 1e-6 after 60 rounds, and by more in every round."""
     problem, topology = Quadratics.draw(4, noisy_rounds=15), graph("path-4")
     starts = torch.from_numpy(common_start(problem)).to(torch.float32)
     run = simulate(method, topology, problem.answers(torch.float32), starts, 15)

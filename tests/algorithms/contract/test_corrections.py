@@ -201,7 +201,7 @@ def test_the_mean_of_what_is_tracked_is_the_mean_gradient(algorithm: Algorithm, 
 
 @pytest.mark.parametrize("algorithm", BUFFERED.values(), ids=BUFFERED)
 def test_corrections_keep_their_sum(algorithm: Algorithm) -> None:
-    """Under bfloat16 parameters. As sums of W x - x, whose rows sum to 1 + 1e-8, they were off by 1e-6 after 60
+    """Under bfloat16 parameters. As sums of W x - x, whose rows sum to 1 + 1e-8, they would be off by 1e-6 after 60
     rounds, and by more in every round. `python -m tests.algorithms.contract.drift` measures 10,000 rounds."""
     assert drift(algorithm, graph("path-4"), 20, torch.bfloat16) < 1e-12
 

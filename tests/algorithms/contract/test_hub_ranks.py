@@ -82,7 +82,7 @@ def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
 
 
 def test_the_run_does_not_end_while_the_hub_waits_for_the_time_of_its_last_update() -> None:
-    """A wait until a time counted as idle, so the results that the hub held were dropped."""
+    """If a wait until a time counted as idle, the results that the hub holds would be dropped."""
     hub = served("fedfix", "shared-memory", rounds=2, every_s=0.2).states[0]
     assert not hub.held
     assert not hub.outstanding_versions()

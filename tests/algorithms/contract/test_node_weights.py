@@ -1,7 +1,4 @@
-"""Asynchronous streams minimize the mean of the nodes' losses, as DDP does, whatever the nodes' speeds.
-
-Of two sites with the values 0 and 1, the second was five times slower, and the model ended at 0.2.
-"""
+"""Asynchronous streams minimize the mean of the nodes' losses, as DDP does, whatever the nodes' speeds."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -89,7 +86,6 @@ def test_a_node_far_beyond_the_limit_does_not_hold_the_others_in_place() -> None
 
 
 def test_a_slow_node_that_ends_its_steps_alone_does_not_decide_the_model() -> None:
-    """It ended at 0.9."""
     assert train([1, 5], sgd(0.06), length={"rounds": 60}) == pytest.approx(0.5, abs=0.1)
 
 

@@ -143,7 +143,7 @@ def test_cliques_cover_every_edge_and_no_other_pair(seed: int) -> None:
     [(8, 16_384, 16, 32), (16, 10**6, 32, 64), (8, 4096, 8, 16), (8, 10**6, 32, 32)],
 )
 def test_a_group_around_others_leaves_them_most_fragments(nodes: int, size: int, alone: int, nested: int) -> None:
-    """Each of its owners holds one all the time; with half of all held, two sites learned a seventh more slowly."""
+    """Each of its owners holds one all the time; with half of all held, two sites learn a seventh more slowly."""
     everyone = [*range(nodes)]
     for groups, fragments in ([everyone], alone), ([everyone[:4], everyone[4:], everyone], nested):
         mixer = Streams(groups=groups).for_topology(shipped("complete", nodes))
@@ -220,7 +220,7 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
 
 @pytest.mark.parametrize(("schedule", "beta", "momentum"), [("auto", 0.0, 0), ("auto", 0.5, 0.5), ("auto", 0.95, 0.9)])
 def test_on_a_schedule_the_outer_momentum_is_at_most_adams_own(schedule: Any, beta: float, momentum: float) -> None:
-    """A GAN with beta1 = 0 circled far from its data."""
+    """With more, a GAN with beta1 = 0 circles far from its data."""
     local = TorchOptimizerFactory(torch.optim.Adam, {"betas": (beta, 0.99)})
     assert STREAMING_METHODS["streaming"](local=local, schedule=schedule, **AUTO).parts[1].outer_momentum == momentum
     assert (
@@ -231,7 +231,7 @@ def test_on_a_schedule_the_outer_momentum_is_at_most_adams_own(schedule: Any, be
 
 @pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])
 def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None:
-    """With the whole factor from the start, a transformer at DDP's best rate stayed at the loss of bigrams."""
+    """With the whole factor from the start, a transformer at DDP's best rate stays at the loss of bigrams."""
     local = TorchOptimizerFactory(torch.optim.AdamW, {"lr": 1.0, "weight_decay": 0.5})
     method = STREAMING_METHODS["streaming"](local=local, schedule="auto", **AUTO).for_topology(graph("complete-8"))
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
@@ -247,7 +247,7 @@ def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None
 def test_asynchronous_streams_let_the_factor_grow_unless_a_release_has_begun_the_run(
     is_released: bool, factor: float
 ) -> None:
-    """Such a run has had the whole factor. With a smaller one, it trained on to a loss that was a fifth higher."""
+    """Such a run has had the whole factor. With a smaller one, it would train on to a higher loss."""
     method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(torch.optim.Adam, {"lr": 1.0}), **AUTO)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
     peer.round = 19

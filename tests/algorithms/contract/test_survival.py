@@ -63,7 +63,7 @@ def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) 
 @every_surviving_case
 @pytest.mark.once_for_each("name")
 def test_nodes_go_on_from_the_model_that_they_have_taken(name: str, case: Case) -> None:
-    """Outer steps started from the initial model, and delayed messages were zeros: both undid part of the training."""
+    """Outer steps from the initial model, or delayed messages of zeros, would undo part of the training."""
     topology, drawn = case.on(TRIANGLE), Quadratics.draw(3)
     problem, trained = replace(drawn, A=0 * drawn.A), torch.tensor(drawn.b[0])
     settings = {key: "none" if key == "compression" else value for key, value in case.settings.items()}

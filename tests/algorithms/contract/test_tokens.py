@@ -235,7 +235,7 @@ def test_token_exchange_keeps_its_invariant_and_is_exact_with_heterogeneous_data
 
 
 def test_token_exchange_keeps_its_invariant_over_a_change_of_the_rate() -> None:
-    """A gradient left the dual sum with another rate than it had come with, so the nodes agreed beside the optimum."""
+    """A gradient must leave the dual sum with the rate that it came with, or the nodes agree beside the optimum."""
     problem = Quadratics.draw(5)
     algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=5)).for_topology(graph(LOLLIPOP))
     run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 15)
@@ -246,7 +246,7 @@ def test_token_exchange_keeps_its_invariant_over_a_change_of_the_rate() -> None:
 
 
 def test_exchanges_that_would_leave_out_nodes_are_refused() -> None:
-    """On a ring of 8 the walk is at an even node at every second visit: a gap of 2 never came to the others."""
+    """On a ring of 8 the walk is at an even node at every second visit: a gap of 2 never comes to the others."""
     with pytest.raises(
         ConfigError, match="gap is 2, and this walk on ring returns to a node only after an even number"
     ):

@@ -225,7 +225,7 @@ def test_gasloc_warns_of_its_default_momentum_with_a_mixer_that_lags(mixer: Sect
 
 
 def test_scheduled_streams_are_prepared_without_a_warning_of_pydantic() -> None:
-    """It warned of the int that was the default of a float."""
+    """Pydantic warns of an int that is the default of a float."""
     prepare_run(build_combination({"name": "dsgd", "mixer": "scheduled-streams"}))
 
 
@@ -244,10 +244,8 @@ ASYNCHRONOUS_MIXERS = [name for name in MIXERS if class_of(name).is_asynchronous
 @pytest.mark.parametrize("mixer", ASYNCHRONOUS_MIXERS)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[LONG] * bool(i)) for i, name in enumerate(RULES)])
 def test_a_paused_node_does_not_undo_the_progress_of_the_others(name: str, mixer: str) -> None:
-    """Outer steps took the jump by which a node catches up for its progress, and carried the others past the optimum.
-
-    Momentum overshoots without any pause too, so only what the pause adds counts.
-    """
+    """Outer steps must not take the jump by which a node catches up for its progress, or they carry the others past the
+    optimum. Momentum overshoots without any pause too, so only what the pause adds counts."""
     rounds = name == "dsgd" and Guarantee.ROUNDING in class_of(mixer).guarantees
     options = RULES[name] | {"mixer": mixer} | ({"compression": "bf16"} if rounds else {})
     unpaused = paused_node.measure_errors(name, paused_node.Pauses(nodes=()), **options)[0]

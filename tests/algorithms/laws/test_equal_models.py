@@ -1,8 +1,8 @@
 """Mixing equal models changes no bit, and a parameter that never gets a gradient stays where it is.
 
-Release 4489214 summed `x/3 + x/3 + x/3`, which is not x in floating point. Such a parameter crept in each round, and
-methods that normalize the change of the model, such as qg-dadam, took full steps along that noise. In experiments,
-weight decay shrank it too.
+In floating point, `x/3 + x/3 + x/3` is not x. With that sum such a parameter would creep in each round, and methods
+that normalize the change of the model, such as qg-dadam, would take full steps along that noise. In experiments, weight
+decay must not shrink it either.
 """
 
 from typing import Any

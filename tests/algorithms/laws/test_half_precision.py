@@ -1,8 +1,7 @@
 """Parameters of bfloat16 and float16 are mixed in float32, and mixing loses none of their training.
 
-Release 4489214 mixed them in their own dtype. That rounded away the step of one node among three, so that D-SGD made
-39 % of float32's progress where nodes without messages made 71 %; and compressors refused them. Experiments have no
-such parameters: they convert every model to float32 or float64.
+Mixing in their own dtype would round away the step of one node among three. Experiments have no such parameters: they
+convert every model to float32 or float64.
 """
 
 from copy import deepcopy

@@ -1,7 +1,7 @@
 """Weights that all ranks load hold until the next step, and are a new start for every method.
 
-After early stopping, `streaming` took the load for progress and went beyond it, and tokens ignored it. Asynchronous
-methods also kept messages and references of the earlier weights, so that a run that had diverged did not recover.
+A load, as after early stopping, is no progress for `streaming`, and tokens must not ignore it. Asynchronous methods
+must drop messages and references of the earlier weights, or a run that has diverged does not recover.
 """
 
 from collections.abc import Callable

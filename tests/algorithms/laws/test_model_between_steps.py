@@ -1,8 +1,8 @@
 """Between two steps the model is the user's, under every method that mixes after its step.
 
-A thread of `streaming` sent whatever the model held, so a moving average that one rank validated ruined all models. And
-changes that had arrived were added when the next forward pass began, to weights that the loop had clamped or pruned.
-The weights here are written through `data`, which neither hooks nor versions show.
+If a thread sent whatever the model holds, a moving average that one rank validates would ruin all models. Changes that
+arrive must not be added when the next forward pass begins, since the loop may have clamped or pruned the weights. The
+weights here are written through `data`, which neither hooks nor versions show.
 """
 
 from threading import Barrier

@@ -1,8 +1,7 @@
 """A model whose parameters get other memory in each step trains as one whose parameters stay.
 
-With cuDNN, `flatten_parameters()` of an LSTM moves its weights in each forward pass. A wrapped optimizer then stepped
-the new memory, which replaced the mixed model, so nodes never averaged. In experiments, the gradients stayed those of
-the first model.
+With cuDNN, `flatten_parameters()` of an LSTM moves its weights in each forward pass. If the new memory replaced the
+mixed model, nodes would never average. In experiments, the gradients must follow the move too.
 """
 
 from collections.abc import Iterable

@@ -1,9 +1,9 @@
 """In an asynchronous run, a node that stands still for most of the time neither stops nor undoes the others' progress.
 
-In release 4489214, SWIFT's nodes stayed at the last model of a paused neighbor. The weight of async-gradient-push
-gathered at it, and put all back when it woke (95 % to 68 %). On a complete graph, all nodes of AD-PSGD came to wait
-for its reply and stopped averaging, and it later pulled a partner halfway back.
-FedFix multiplied its late change by the length of the pause.
+Each method has its own trap. SWIFT's nodes could stay at the last model of a paused neighbor. The weight of
+async-gradient-push could gather at it, and put all back when it wakes. On a complete graph, all nodes of AD-PSGD could
+come to wait for its reply, and it could later pull a partner halfway back. FedFix could multiply its late change by the
+length of the pause.
 """
 
 from functools import cache
@@ -89,7 +89,7 @@ def test_a_hub_that_pauses_stops_all_but_undoes_nothing(name: str) -> None:
 @pytest.mark.long_except("swift")
 @pytest.mark.parametrize("name", ["swift", "async-gradient-push"])
 def test_a_classifier_keeps_what_it_learned_during_a_pause(name: str) -> None:
-    """The pause is longer than `starving`, which once took it for an error."""
+    """The pause is longer than `starving`, which must not take it for an error."""
     settings = {
         "nodes": 4,
         "rounds": 100,

@@ -1,7 +1,7 @@
 """What a loop writes between two steps counts once, under every method.
 
-The outer momentum of `streaming` took a write for progress, so weights that all ranks set from 1 to 0 ended at -4.
-Other anchors, `gut` and `ecd` multiplied it too, and an overlapped exchange undid it.
+An outer momentum that takes a write for progress would carry the weights beyond it. Other anchors, `gut` and `ecd`
+could multiply it too, and an overlapped exchange could undo it.
 """
 
 from collections.abc import Callable, Iterable
@@ -245,7 +245,6 @@ def test_rank_pruning_counts_once_in_a_wrapped_loop() -> None:
 @pytest.mark.long_except("streaming")
 @pytest.mark.parametrize("name", ["streaming", "streaming-diloco", "diloco", "gasloc", "noloco", "slowmo"])
 def test_rank_pruning_counts_once_in_an_experiment(name: str) -> None:
-    """With `energy: 0.9`, `streaming` ended at a loss of 94,000."""
 
     def run(method: str) -> Tensor:
         sparsity = {"name": "trp", "energy": 0.6, "every": 8}

@@ -1,8 +1,7 @@
 """A learning rate that falls to 0, or nearly, and rises again does no harm.
 
-In release 4489214 a cosine down to 0 and up again left qg-dsgdm at 39 to 59 % and qg-gutm at 10 %, where dsgd reached
-88 %. These methods divide a change of the model by the rate, although what mixing adds to it does not fall with the
-rate, and the next larger rate multiplied the quotient.
+Methods such as qg-dsgdm and qg-gutm divide a change of the model by the rate, although what mixing adds to it does not
+fall with the rate. The next larger rate would multiply that quotient.
 
 A method obeys the law if its worst model is no worse than that of dsgd with the same schedule. Some learn more slowly
 than dsgd at any rate: they must be no worse than they are at a constant rate with the same sum, in as many rounds or at
@@ -109,7 +108,6 @@ def test_no_method_is_harmed_in_an_own_loop() -> None:
 
 
 def test_quasi_global_momentum_beats_dsgd_with_a_warm_up_in_each_cycle_of_an_own_loop() -> None:
-    """Its loss was 1.3e9, against 0.24."""
     factors = WARM_UP * 4
     assert train_in_own_loops("qg-dsgdm", factors) < train_in_own_loops("dsgd", factors)
 

@@ -129,7 +129,7 @@ def test_a_tall_matrix_gets_the_transposed_mean_of_a_wide_one() -> None:
 
 @pytest.mark.parametrize("graph", [nx.complete_graph(4), nx.cycle_graph(5), nx.star_graph(4)], ids=str)
 def test_a_bucket_takes_no_more_messages_than_one_exchange_for_each_factor(graph: nx.Graph) -> None:
-    """Norms had exchanges of their own, whose headers took a fifth of a slow link."""
+    """If norms had exchanges of their own, their headers would take a fifth of a slow link."""
     packing = read_graphs([graph], len(graph), warns=False).packing
     matrices = (Matrix(256, 256), Matrix(256, 1))
     memory = TreeMemory()

@@ -118,7 +118,7 @@ def test_samplers_and_collectives_work_beside_gossip(launcher: list[str], when: 
 @pytest.mark.long
 @pytest.mark.processes
 def test_the_job_ends_with_the_error_of_the_rank_that_failed(tmp_path: Path) -> None:
-    """The others once ended first, and torchrun reported one of them."""
+    """If the others ended first, torchrun would report one of them."""
     done = run(TORCHRUN, tmp_path, "fail")
     assert done.returncode == 1
     assert "[rank 1] ValueError: a bad sample\n" in done.stderr
@@ -131,7 +131,7 @@ def test_the_job_ends_with_the_error_of_the_rank_that_failed(tmp_path: Path) -> 
 @pytest.mark.long
 @pytest.mark.processes
 def test_processes_that_torch_spawns_are_ranks(tmp_path: Path) -> None:
-    """Symptom: each trained alone as the only node, since no launcher had set variables."""
+    """No launcher sets variables here, yet a process must not train alone as the only node."""
     (tmp_path / "spawned.py").write_text(SPAWNED)
     environment = os.environ | {"FREE_PORT": find_port()}
     command = [sys.executable, "spawned.py"]

@@ -251,7 +251,7 @@ def test_opacus_works_in_both_orders_unless_gradients_are_sent(wraps_first: bool
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_a_local_head_on_a_16_bit_model_keeps_the_dtype_of_its_moments(dtype: torch.dtype) -> None:
-    """A step with the mean gradient widened and rounded the moments of all parameters, not only of the shared ones."""
+    """A step with the mean gradient widens and rounds the moments of the shared parameters only."""
 
     def work(session: Session) -> set[torch.dtype]:
         body = nn.Linear(5, 4, dtype=torch.bfloat16)

@@ -134,8 +134,8 @@ def test_an_overflow_at_one_node_does_not_stop_the_others(algorithm: Mapping[str
 @pytest.mark.long_except("ef14")
 @pytest.mark.parametrize("algorithm", CENTRAL.values(), ids=CENTRAL)
 def test_an_overflow_at_one_node_leaves_the_same_model_at_all(algorithm: Mapping[str, Any]) -> None:
-    """Symptom: where the common step was zero in a whole tensor, as top-k's often is, the node without a gradient took
-    that tensor for unused, and its optimizer left it out; momentum and weight decay moved it at the other nodes."""
+    """The common step may be zero in a whole tensor, as top-k's often is. The node without a gradient must not take
+    that tensor for unused and leave it out, since momentum and weight decay move it at the other nodes."""
 
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> Tensor:
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)

@@ -1,8 +1,4 @@
-"""A script that wraps one model after another keeps no memory, file, thread or shared memory of the earlier ones.
-
-Each `wrap` with `streaming` kept four model sizes and 15 files for good, and the others kept theirs until the garbage
-collector ran.
-"""
+"""A script that wraps one model after another keeps no memory, file, thread or shared memory of the earlier ones."""
 
 import sys
 from pathlib import Path

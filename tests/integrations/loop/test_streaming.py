@@ -38,7 +38,7 @@ def train(model: nn.Module, optimizer: Any, steps: int) -> None:
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)
 def test_loaded_weights_are_no_progress_for_the_outer_momentum(name: str) -> None:
-    """It took the jump for a step, and carried the model four or five times as far."""
+    """If it took the jump for a step, it would carry the model several times as far."""
     together = Barrier(NODES, timeout=60)
 
     def work(session: Session) -> float:

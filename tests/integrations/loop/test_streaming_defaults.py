@@ -46,7 +46,7 @@ def take_steps(model: nn.Module, optimizer: Any, steps: int) -> None:
 )
 @pytest.mark.diagonal
 def test_the_optimizer_steps_with_its_own_settings(algorithm: Any, kind: Any, settings: dict[str, Any]) -> None:
-    """It stepped without its momentum, at another rate, and under an outer momentum, which ruined a GAN."""
+    """A step without its momentum, at another rate and under an outer momentum can ruin a GAN."""
     given = kind(build_zeros().parameters(), 0.1, **settings).defaults
 
     def work(session: Session) -> list[dict[str, Any]]:
@@ -61,7 +61,7 @@ def test_the_optimizer_steps_with_its_own_settings(algorithm: Any, kind: Any, se
 
 
 def test_a_value_that_the_script_writes_stays() -> None:
-    """The outer momentum took a write to one row of a large table for progress, and carried it from 1 to 8."""
+    """The outer momentum must not take a write to one row of a large table for progress."""
 
     def work(session: Session) -> float:
         model = nn.Embedding(5000, 1, _weight=torch.zeros(5000, 1))
@@ -80,7 +80,7 @@ def test_a_value_that_the_script_writes_stays() -> None:
 @pytest.mark.parametrize("transport", [{}, {"survive": True}], ids=["plain", "survive"])
 @pytest.mark.long_except("plain")
 def test_a_slow_site_counts_as_much_as_a_fast_one(transport: dict[str, Any]) -> None:
-    """The mean of the sites' values is 0.5. The model ended at 0.2."""
+    """The mean of the sites' values is 0.5."""
 
     def work(session: Session) -> float:
         rank = session.world.rank

@@ -127,7 +127,7 @@ def takes_a_model_that_it_has_not_prepared() -> None:
 
 
 def shuffles_without_meeting() -> None:
-    """Each epoch began with a broadcast, in which the fast rank stood for ever once the slow one had ended."""
+    """With a broadcast in each epoch, the fast rank would wait for ever once the slow one has ended."""
     torch.manual_seed(decentral.rank())
     accelerator = Accelerator(cpu=True)
     early_loader = accelerator.prepare(DataLoader(torch.arange(24), batch_size=4, shuffle=True))
@@ -164,7 +164,7 @@ class ShuffledStream(IterableDataset[int]):
 
 
 def resumes_within_an_epoch() -> None:
-    """Samples were repeated: the prepared loader seeded each epoch, and that of `skip_first_batches` did not."""
+    """The loader of `skip_first_batches` must seed each epoch as the prepared one does, or samples repeat."""
     numbers: Any = torch.arange(48)
     builders = (
         lambda: DataLoader(numbers, batch_size=4, shuffle=True),

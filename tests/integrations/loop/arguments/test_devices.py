@@ -39,7 +39,6 @@ def test_ranks_that_all_take_the_first_gpu_are_told_how_to_take_their_own() -> N
 
 @pytest.mark.usefixtures("four_gpus")
 def test_more_ranks_than_gpus_share_them_evenly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any second rank on a GPU was refused, with advice that names a GPU which does not exist."""
     monkeypatch.setattr(rank_agreement, "count_devices", lambda _: 2)
     on_ranks(4, lambda world: check_own_device(world, 0, torch.device("cuda", world.rank % 2)))
     with pytest.raises(ConfigError, match=r"set_device\(decentral.local_rank\(\) % 2\)"):

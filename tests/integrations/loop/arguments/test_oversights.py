@@ -123,7 +123,7 @@ def with_unseen_passes(world: World, session: Session, model: nn.Module, optimiz
 
 @pytest.mark.parametrize("loop", [in_steps, with_unseen_passes])
 def test_the_script_is_checked_also_if_no_forward_pass_begins_a_round(loop: Loop) -> None:
-    """These checks ran in the forward hook only, so a loop of `optimizer.steps` and a compiled model had none."""
+    """Checks in the forward hook alone would miss a loop of `optimizer.steps` and a compiled model."""
 
     def mark_as_opacus_does(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
         model[0].weight.summed_grad = None
@@ -165,7 +165,7 @@ def test_a_head_that_is_marked_as_each_nodes_own_may_have_its_own_optimizer() ->
 @pytest.mark.filterwarnings("ignore:the model was run in training")
 @pytest.mark.parametrize("set_to_none", [False, True])
 def test_a_loop_that_never_steps_is_refused_early(set_to_none: bool) -> None:
-    """It used to train each node alone to the end, and to warn at the exit."""
+    """Otherwise each node would train alone to the end."""
 
     def loop(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
         def backpropagate(count: int, *, clears: bool) -> None:
@@ -306,7 +306,7 @@ def test_numbers_of_samples_that_are_none(samples: Any, session: Session) -> Non
 
 @pytest.mark.long
 def test_an_average_that_one_node_alone_asks_for() -> None:
-    """Symptom: its model was added to the others' gradients."""
+    """Its model must not be added to the others' gradients."""
 
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> None:
         trained(model, optimizer, seed=world.rank)

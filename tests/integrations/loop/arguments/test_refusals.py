@@ -171,7 +171,7 @@ def test_changes_after_wrapping(change: Callable[[Any, Any], None], told: str, s
 
 
 def test_a_layer_that_is_replaced_after_wrapping(session: Session) -> None:
-    """Symptom: the old layer was exchanged on, and the new one trained by no one. One built around the old may stay."""
+    """The old layer would still be exchanged, and the new one trained by no one. One built around the old may stay."""
     model = mlp()
     _, optimizer = session.wrap(model, sgd(model))
     model[0] = nn.Sequential(model[0], nn.Identity())  # type: ignore[index, operator]
@@ -328,7 +328,7 @@ def test_a_wrapped_optimizer_cannot_be_copied(session: Session) -> None:
 def test_an_optimizer_that_the_method_cannot_use_is_refused_at_once(
     algorithm: str, optimizer: Callable[[nn.Module], Optimizer], told: str | None
 ) -> None:
-    """Once the second step told it, after the first had been trained."""
+    """The refusal does not wait until a step has been trained."""
 
     def wrap(world: World) -> str:
         session, model = Session(world), mlp()

@@ -38,7 +38,7 @@ def test_a_matrix_of_the_users_own_mixes_as_it_is_written() -> None:
 
 
 def test_ranks_of_a_loop_wait_as_long_as_those_of_torch() -> None:
-    """Rank 0 may validate or save for minutes; once 30 s ended the job."""
+    """Rank 0 may validate or save for minutes."""
     section = resolve_transport(None)
     assert section.timeout_s == section.connect_timeout_s == default_pg_timeout.total_seconds()
     assert resolve_transport({"timeout_s": 5}, connect_timeout_s=7).timeout_s == 5

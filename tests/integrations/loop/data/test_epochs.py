@@ -242,7 +242,7 @@ def test_very_unequal_batches_get_a_warning(small: int, is_told: bool, event_log
 def test_the_surviving_trees_apply_each_sample_once() -> None:
     """Each sample has a weight of its own, which its step lowers by one over the number of nodes that finish it.
 
-    No node reads another's record, as between hosts whose replicas of the store lag. There, two took the same batch.
+    No node reads another's record, as between hosts whose replicas of the store lag. Two could then take one batch.
     """
     samples = range(120)
 

@@ -65,7 +65,7 @@ def compare_with_ddp() -> None:
 
 
 def compare_uneven_accumulation() -> None:
-    """A step with fewer passes than the one before was clipped, and only then averaged; so were unused parameters."""
+    """Gradients are averaged before clipping, also with fewer passes than in the last step or unused parameters."""
     for build in (make, Branches):
         results = []
         for is_wrapped in (False, True):

@@ -64,7 +64,7 @@ def copy_local_state(model: Experts, head: nn.Module, optimizer: Any) -> list[An
 
 
 def compare_with_torch(*, every: int = 1, width: int = 3) -> None:
-    """Ignored tensors were overwritten by rank 0's and averaged, and an optimizer with a head was refused."""
+    """Ignored tensors are neither overwritten by rank 0's nor averaged, and an optimizer with a head is accepted."""
     model, head, optimizer = build(width)
     train(DistributedDataParallel(model), head, optimizer, range(4), passes=every)
     expected = [model.state_dict(), head.state_dict()]

@@ -162,7 +162,7 @@ def test_a_factor_multiplies_the_rates_that_a_scheduler_sets(algorithm: str, ses
 
 @pytest.mark.parametrize("algorithm", ["ddp", "dsgd"])
 def test_the_join_of_ddp_is_refused_with_advice(algorithm: str, session: Session) -> None:
-    """Both forms ended in an AttributeError, which did not say what a wrapped loop has in their place."""
+    """In both forms, the error says what a wrapped loop has in their place."""
     model: Any = mlp()
     session.wrap(model, SGD(model.parameters(), lr=0.1), algorithm=algorithm)
     with pytest.raises(ConfigError, match=r"decentral\.finish_steps"):

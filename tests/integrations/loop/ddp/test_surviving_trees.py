@@ -86,7 +86,6 @@ def test_a_node_without_a_batch_clips_and_schedules_as_the_others() -> None:
 
 
 def test_a_confirmed_model_stays_the_jobs_when_the_others_have_ended(event_log: EventLog) -> None:
-    """The node that had just saved the job's model said that it was not the job's."""
 
     def train(world: World) -> None:
         session, model, optimizer = wrap(world)

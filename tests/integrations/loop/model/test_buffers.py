@@ -1,4 +1,4 @@
-"""Buffers stay together as under DDP. Each node used to keep its own, so ranks gave one sample different tokens."""
+"""Buffers stay together as under DDP. If each node kept its own, ranks would give one sample different tokens."""
 
 from typing import Any
 

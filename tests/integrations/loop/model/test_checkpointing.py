@@ -83,7 +83,7 @@ def evaluated(model: nn.Module, inputs: Tensor, forward: Forward) -> None:
 @pytest.mark.parametrize("case", MOVING)
 @pytest.mark.diagonal
 def test_a_checkpointed_loop_is_the_plain_one(forward: Forward, case: str) -> None:
-    """Symptom: the round began when the backward pass repeated the forward, and mixed the model in between."""
+    """The backward pass repeats the forward. A round that begins there would mix the model in between."""
     assert all(map(torch.equal, trained_on_ranks(forward, MOVING[case]), train_plainly(case)))
 
 

@@ -15,7 +15,7 @@ from tests.integrations.loop.every_method import in_sessions
 
 @pytest.mark.parametrize("conversion", [{"dtype": torch.bfloat16}, {"memory_format": torch.channels_last}], ids=str)
 def test_a_state_dict_of_the_average_outlasts_the_context(conversion: dict[str, Any]) -> None:
-    """Parameters that are copies got the node's own values back in place, and with them the state dict."""
+    """Parameters that are copies must not get the node's own values back in place: the state dict would too."""
 
     def work(session: Session) -> None:
         model, rank = nn.Conv2d(2, 2, 2).to(**conversion), session.world.rank
@@ -32,7 +32,7 @@ def test_a_state_dict_of_the_average_outlasts_the_context(conversion: dict[str, 
 
 
 def test_a_parametrized_model_is_copied_without_hooks(session: Session) -> None:
-    """Its class has a `__deepcopy__` of its own, which followed the hooks to the store and failed."""
+    """Its class has a `__deepcopy__` of its own, which would follow the hooks to the store and fail."""
     model = weight_norm(nn.Linear(3, 2))
     session.wrap(model, torch.optim.SGD(model.parameters(), 0.1))
     rounds, copied = session.find_wrapped(model).replica, deepcopy(model)
@@ -43,7 +43,7 @@ def test_a_parametrized_model_is_copied_without_hooks(session: Session) -> None:
 
 
 def test_the_moments_of_a_scalar_have_its_16_bits() -> None:
-    """After a step in float32 they were taken for counters and stayed so, but loading rounded them."""
+    """If they were taken for counters, they would stay in float32 after a step, and loading would round them."""
 
     def work(session: Session) -> None:
         model = nn.ParameterList([nn.Parameter(torch.tensor(1.0, dtype=torch.bfloat16))])

@@ -247,7 +247,7 @@ def test_the_ranks_of_a_node_have_the_same_passes_of_a_loop() -> None:
 
 
 def test_the_vector_follows_shards_that_get_new_memory() -> None:
-    """A Trainer moved the model after `wrap`. The nodes then mixed the shards' old memory, and each trained alone."""
+    """A Trainer may move the model after `wrap`. Nodes that mix the shards' old memory would each train alone."""
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         model = fully_shard(build_model(), mesh=init_device_mesh("cpu", (1,)))

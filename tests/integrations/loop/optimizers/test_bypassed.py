@@ -45,7 +45,7 @@ def test_an_optimizer_that_wrap_did_not_return(
     loop: Callable[[nn.Module, Optimizer], None],
     session: Session,
 ) -> None:
-    """Symptom: the ranks never talked, and the job ended with exit code 0."""
+    """Without the refusal, the ranks would never talk, and the job would end with exit code 0."""
     model = mlp()
     start = [parameter.clone() for parameter in model.parameters()]
     model, optimizer = session.wrap(model, sgd(model))
@@ -163,7 +163,7 @@ def test_compiled_data_parallelism_around_a_wrapped_model(session: Session) -> N
 
 
 def test_training_within_evaluate_averaged(session: Session) -> None:
-    """Symptom: a forward pass in training mode put the node's own model in the place of the average."""
+    """A forward pass in training mode must not put the node's own model in the place of the average."""
     model, optimizer = session.wrap(*FEATURES["ordinary"].start())
     inputs, targets = next(batches())
     with session.find_wrapped(model).use_average(1.0):

@@ -1,4 +1,4 @@
-"""`ReduceLROnPlateau` gives all ranks one learning rate. Each used to follow the loss of its own model."""
+"""`ReduceLROnPlateau` gives all ranks one learning rate, although each has the loss of its own model."""
 
 from typing import Any
 

@@ -10,7 +10,7 @@ from decentral.integrations.loop.optimizers.schedulers import FollowedScheduler,
 
 
 def test_a_returned_scheduler_is_set_back_to_the_rates_of_its_neighbor() -> None:
-    """It was loaded before the optimizer, and so went back to the first rate with the neighbor's count."""
+    """If it were loaded before the optimizer, it would go back to the first rate with the neighbor's count."""
     schedulers = [LinearLR(torch.optim.SGD([torch.zeros(1)], 0.02), 1.0, 0.5, 600) for _ in range(2)]
     neighbor, returned = (FollowedScheduler(scheduler, 0, 0, SchedulerBackup(scheduler)) for scheduler in schedulers)
     neighbor.follow(39)

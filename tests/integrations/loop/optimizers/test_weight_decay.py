@@ -16,7 +16,7 @@ DECAYS = (0.5, 0.1, 0.0)
 
 
 def test_weights_without_gradient_shrink_by_the_decay_of_their_group() -> None:
-    """AdamW's decay grew with the inner rate, to n^(1/3) times the user's: 1.44 times on these three nodes."""
+    """AdamW's decay must not grow with the inner rate, to n^(1/3) times the user's: 1.44 times on three nodes."""
 
     def work(session: Session) -> None:
         model = nn.ParameterList(torch.ones(8) for _ in DECAYS)

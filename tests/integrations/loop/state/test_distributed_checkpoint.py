@@ -1,4 +1,4 @@
-"""torch.distributed.checkpoint kept one copy of each tensor, from any rank, and so mixed the ranks' Adam moments."""
+"""torch.distributed.checkpoint keeps one copy of each tensor, from any rank, and so could mix ranks' Adam moments."""
 
 import os
 import subprocess

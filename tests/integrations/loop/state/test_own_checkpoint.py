@@ -1,6 +1,6 @@
 """A script resumes from its own checkpoint of weights and optimizer, and gives `optimizer.steps` the saved step.
 
-Such a script used to begin at step 0 again, with a new warm-up, and to overwrite its checkpoint without a word.
+A script that begins at step 0 again would repeat its warm-up and overwrite its checkpoint.
 """
 
 from functools import partial

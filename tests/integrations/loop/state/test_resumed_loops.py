@@ -1,6 +1,6 @@
 """A resumed script takes the steps that an uninterrupted one would, or is told to name its epoch.
 
-A script that began at its saved epoch used to take no step at all, and to end with success.
+A script that begins at its saved epoch must not end with success without having taken a step.
 """
 
 from collections.abc import Callable, Iterable

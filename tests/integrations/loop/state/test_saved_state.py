@@ -25,10 +25,7 @@ ORDERS = list(permutations(range(3)))
 @pytest.mark.long_except("choco, overlapped", "slowmo")
 @pytest.mark.parametrize("name", CASES)
 def test_every_method_resumes_bit_for_bit(name: str) -> None:
-    """Eight methods could not be saved: `wrap` had a serializer of its own, which knew no dataclasses.
-
-    The state is saved between two communications, and each rank loads its three parts in another order.
-    """
+    """The state is saved between two communications, and each rank loads its three parts in another order."""
 
     def work(session: Session) -> None:
         straight = Loop.start(session, CASES[name])
@@ -75,7 +72,7 @@ def test_other_states_are_refused(session: Session) -> None:
 
 
 def test_the_first_form_is_loaded_without_options_that_came_later(session: Session) -> None:
-    """As release 4489214 wrote it, but before `outer_lr` and `momentum` existed; one new option voided every state."""
+    """As release 4489214 wrote it, but before `outer_lr` and `momentum` existed. A new option must void no state."""
     anchor = torch.full((48,), 3.0)
     method = "DiLoCo(compression='none', every=3, outer_momentum=0.9)"
     loop = Loop.start(session, {"algorithm": {"name": "diloco", "every": 3}})

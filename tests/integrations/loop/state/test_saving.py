@@ -104,7 +104,7 @@ def test_a_part_of_a_model_is_saved_without_the_rest(session: Session, tmp_path:
 
 
 def test_models_that_are_gone_give_their_links_back(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A search over many models once ended in "too many open files"."""
+    """Otherwise a search over many models would end in "too many open files"."""
     closed: list[RankDriver] = []
     monkeypatch.setattr(RankDriver, "close", lambda driver, **_: closed.append(driver))
     for _ in range(4):

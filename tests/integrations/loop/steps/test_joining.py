@@ -149,7 +149,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told() -> None:
 
 
 def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Symptom: a search over models ran out of files, depending on when the thread had looked."""
+    """Otherwise a search over models could run out of files, depending on when the thread looks."""
     monkeypatch.setattr(barrier, "LOOK_S", 0.001)
 
     def loop(world: World, session: Session) -> int:

@@ -1,6 +1,6 @@
 """`every` of `optimizer.steps`: all ranks call a function once at each multiple of its period.
 
-With `if step % 25 == 0` in the loop, a slow rank left checkpoints out, and a fast one wrote them twice.
+With `if step % 25 == 0` in the loop, a slow rank would leave checkpoints out, and a fast one would write them twice.
 """
 
 from collections.abc import Callable

@@ -146,7 +146,7 @@ def test_an_optimizer_may_have_no_learning_rate(algorithm: str) -> None:
 
 @pytest.mark.filterwarnings("ignore:ranks have different weights")
 def test_learning_rates_are_compared_after_one_rank_has_loaded_weights() -> None:
-    """Moments were named by each node's own count of loads, so no two of them matched any more."""
+    """If moments were named by each node's own count of loads, no two of them would match any more."""
 
     def work(session: Session) -> None:
         rank = session.world.rank

@@ -1,6 +1,6 @@
 """Weights that are loaded after `wrap` are the algorithm's new start; ordinary edits of the weights are not.
 
-DiLoCo and others kept the weights of the time of `wrap` as their anchor, and took the loading for a step.
+If DiLoCo and others kept the weights of the time of `wrap` as their anchor, they would take the loading for a step.
 """
 
 import copy
@@ -274,7 +274,7 @@ def test_a_state_of_other_weights_starts_anew(session: Session) -> None:
 
 
 def test_a_load_within_a_loop_of_tokens_is_refused() -> None:
-    """The next token used to replace the weights."""
+    """The next token would replace the weights."""
 
     def work(session: Session) -> None:
         loop = Loop.start(session, {"algorithm": "mcgd"})

@@ -65,7 +65,7 @@ def test_a_skipped_step_is_an_error_and_a_slow_one_is_none(oddity: str, tmp_path
 
 
 def test_a_rank_with_a_higher_count_is_ended_only_within_a_collective(monkeypatch: pytest.MonkeyPatch) -> None:
-    """gloo also counts `send` and `recv`. A rank that had once used them was ended when it evaluated alone."""
+    """gloo also counts `send` and `recv`. A rank that has used them must not be ended when it evaluates alone."""
     end_rank = Mock()
     monkeypatch.setattr(script_collectives, "end_rank", end_rank)
     monkeypatch.setattr(script_collectives, "PATIENCE_S", 0.0)
