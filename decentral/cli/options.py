@@ -128,8 +128,8 @@ Plot = Annotated[
     typer.Option(
         "--plot",
         metavar="RESULT",
-        help="Also plot this: in a sweep a result against each key, such as bytes_to_target; "
-        "else a curve against rounds, bytes and time, such as loss or test_loss.",
+        help="Also plot this: a curve against rounds, bytes and time, such as loss or test_loss; "
+        "or in a sweep a result against each key, such as bytes_to_target.",
     ),
 ]
 Tune = Annotated[bool, typer.Option("--tune", help="First tune each method's settings, as `tune:` in FILE specifies.")]

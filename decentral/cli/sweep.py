@@ -55,11 +55,6 @@ def sweep(
         raise ConfigError("--cores and --gpus are for all cells; omit them with --cell")
     if no_report and (json or plot):
         raise ConfigError("--no-report with --json or --plot, which need the report; omit one of them")
-    for curve in sorted({"loss", "test_loss", "accuracy"}.intersection(plot or ())):
-        raise ConfigError(
-            f"found --plot {curve}, a curve of single runs; omit it, and later run `decentral report RUN/cells/CELL "
-            f"--plot {curve}`"
-        )
     if resume is not None:
         SweepFolder.read(resume)
     continues = continue_ or resume is not None or cell is not None

@@ -76,7 +76,7 @@ class SweepResult:
     def write_report(self, plot: Sequence[str] = ()) -> Path:
         """Write `report.html` and the folder `report-files`, and return the path of the page.
 
-        `plot` names additional results to plot.
+        `plot` names additional results to plot, or curves of a sweep, such as `loss`.
         """
         return write_joint_page(self._report, plot)
 

@@ -169,6 +169,8 @@ def _describe_own_methods(standings: Standings, own: Sequence[MethodResult], com
         return f"No decentralized method {failure if column.key in COSTS else 'finished'}.", name
     if tied := [other for other in others if not standings.beats(first, other)]:
         second = f"{len(tied)} others" if len(tied) > 1 else format_name(tied[0].name)
+        if 1 < len(tied) < len(others):
+            second = f"{len(tied)} of the {len(others)} others"
         return f"{name} and {second} tie in {measure}.", name
     if others:
         lead = describe_lead(standings, first, others[0])

@@ -1,39 +1,50 @@
 """Writes the page of a `JointReport`, and its files for a paper."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from markupsafe import Markup
 
+from decentral.experiment.report.figures import TITLES, check_measured
 from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.joint_report import JointReport
 from decentral.experiment.report.joint_table import build_captions
-from decentral.experiment.report.page import write_page
+from decentral.experiment.report.page import NamedFigure, draw_named_curves, list_plotted_curves, write_page
 from decentral.experiment.report.paper_files import write_paper_files
+from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.report.saturation import build_saturation_grids
 from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
+from decentral.experiment.report.series import read_series
 from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult
+from decentral.experiment.results.pooling import Point
 from decentral.topology.drawing.picture import render_svg
 
 
-def write_joint_page(report: JointReport, results: Sequence[str]) -> Path:
+def write_joint_page(report: JointReport, plots: Sequence[str]) -> Path:
     """Write `report.html` and the folder `report-files`, and return the page's path.
 
     Args:
-        results: further results to draw against each key.
+        plots: further results to draw against each key, or curves to draw for the points of a sweep.
 
     Raises:
         ConfigError: there is no such result, or a file cannot be written.
     """
     table = report.table
     saturations = report.saturations
-    panels, left_out = choose_panels(table, results)
+    results = {column.key for column in table.columns}
+    curves = [name for name in dict.fromkeys(plots) if report.sweep and name in TITLES and name not in results]
+    panels, left_out = choose_panels(table, [name for name in plots if name not in curves])
     figures = [
         (f"figure-{number:02d}-{panel.y.key}", panel.format_title(table), draw_panel(table, panel))
         for number, panel in enumerate(panels, start=1)
     ]
     if saturations:
         figures.insert(0, ("figure-saturation", SATURATION_TITLE, draw_saturations(saturations[:MOST_PANELS])))
+    if curves:
+        figures[:0] = _draw_curves_of_points(report, curves)
+        left_out += sum(len(list_plotted_curves(point.comparison, curves)) for point in report.points[MOST_PANELS:])
     drawings = [(title, Markup(render_svg(picture, name, title))) for name, title, picture in figures]
     grids = [*build_saturation_grids(saturations), *build_grids(table)]
     write_paper_files(report.folder, table, grids, figures)
@@ -49,3 +60,27 @@ def write_joint_page(report: JointReport, results: Sequence[str]) -> Path:
         grids=grids,
         verdicts=report.describe_points(),
     )
+
+
+def _draw_curves_of_points(report: JointReport, curves: Sequence[str]) -> Iterator[NamedFigure]:
+    for number, point in enumerate(report.points[:MOST_PANELS], start=1):
+        series = read_series(report.folder, _locate_runs(report, point))
+        check_measured(series, *curves)
+        for x, y in list_plotted_curves(point.comparison, curves):
+            name, title, picture = draw_named_curves(point.comparison, series, x, y)
+            yield f"figure-{name}-{number}", to_printable(f"{title} ({point.title})"), picture
+
+
+def _locate_runs(report: JointReport, point: Point) -> Comparison:
+    """Return a point's comparison with its runs' folders relative to the sweep's: they may be in several cells."""
+
+    def locate(method: MethodResult) -> MethodResult:
+        runs = [
+            run.model_copy(update={"folder": str(report.cells[point.title, run.seed] / run.folder)})
+            for run in method.per_seed
+        ]
+        return method.model_copy(update={"per_seed": runs})
+
+    comparison = point.comparison
+    limit = comparison.limit and locate(comparison.limit)
+    return comparison.model_copy(update={"methods": [*map(locate, comparison.methods)], "limit": limit})

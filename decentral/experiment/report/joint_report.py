@@ -58,6 +58,7 @@ class JointReport:
         missing: why each of a sweep's cells has no result, by the cell's title.
         noises: the gradient noise that cells have estimated, by the title of their point.
         unfit: the methods that do not apply, by the title of their point.
+        cells: the subfolder with the comparison that has a sweep's runs, by the title of their point and their seed.
     """
 
     folder: Path
@@ -67,6 +68,7 @@ class JointReport:
     missing: Mapping[str, str] = field(default_factory=dict)
     noises: Mapping[str, float] = field(default_factory=dict)
     unfit: Mapping[str, Sequence[UnfitMethod]] = field(default_factory=dict)
+    cells: Mapping[tuple[str, int], Path] = field(default_factory=dict)
 
     @cached_property
     def joint(self) -> JointComparison:
@@ -186,12 +188,14 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
     points = []
     noises: dict[str, float] = {}
     unfit: dict[str, Sequence[UnfitMethod]] = {}
+    cells: dict[tuple[str, int], Path] = {}
     for cell in filter(folder.is_finished, folder.plan.cells):
         path = folder.locate_comparison(cell)
         comparison = read_comparison(path / COMPARISON_FILE)
         values = {key: value for key, value in cell.values.items() if key != SEED}
         title = ", ".join(f"{key}={format_setting(value)}" for key, value in values.items()) or "all seeds"
         points.append(Point(title, values, comparison, read_settings(path, comparison)))
+        cells |= {(title, seed): path.relative_to(folder.path) for seed in comparison.seeds}
         if outcome := folder.read_outcome(cell):
             unfit.setdefault(title, outcome.unfit)
             if outcome.noise is not None:
@@ -202,7 +206,7 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
         raise ConfigError(f"no cell in {folder.path} has finished; {title}: {reason}")
     plan = folder.plan
     pooled = pool_seeds(verify_inputs(points, is_sweep=True))
-    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit)
+    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit, cells)
 
 
 def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list[str]:

@@ -195,23 +195,28 @@ def _choose_objective_curves(measured: Sequence[str]) -> list[tuple[str, str]]:
 
 def draw_main_curves(comparison: Comparison, series: list[Series], plots: Sequence[str] = ()) -> list[NamedFigure]:
     """Draw the large figures of the page, with those of the quantities `plots`."""
-    figures = []
-    measurement = series[0].measurement
     measured = list_measured(series)
     groups = [_choose_curves(comparison, series), _choose_objective_curves(measured)]
     if select_scores(comparison)[0] in OPTIMIZATION_COLUMNS:
         groups.reverse()
-    groups.append([(x, y) for y in plots for x in _list_costs(comparison)])
-    for x, y in dict.fromkeys(chain(*groups)):
-        if y == "loss" and y not in measured:
-            continue
-        name = format_title(y, measurement)
-        model = describe_model(y, measurement)
-        subject = (name if y == "metric" else name.capitalize()) + (f" ({model})" if model else "")
-        title = f"{subject} against {format_title(x, measurement)}"
-        target = comparison.target if y == comparison.score else None
-        figures.append((f"{y}-{x}", title, draw_curves(series, x, y, target=target)))
-    return figures
+    groups.append(list_plotted_curves(comparison, plots))
+    pairs = dict.fromkeys(chain(*groups))
+    return [draw_named_curves(comparison, series, x, y) for x, y in pairs if y != "loss" or y in measured]
+
+
+def list_plotted_curves(comparison: Comparison, plots: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the quantities (x, y) of the figures that `--plot` asks for."""
+    return [(x, y) for y in plots for x in _list_costs(comparison)]
+
+
+def draw_named_curves(comparison: Comparison, series: list[Series], x: str, y: str) -> NamedFigure:
+    """Draw a large figure of one quantity against another."""
+    measurement = series[0].measurement
+    name = format_title(y, measurement)
+    model = describe_model(y, measurement)
+    subject = (name if y == "metric" else name.capitalize()) + (f" ({model})" if model else "")
+    target = comparison.target if y == comparison.score else None
+    return f"{y}-{x}", f"{subject} against {format_title(x, measurement)}", draw_curves(series, x, y, target=target)
 
 
 def _render_curves(figures: Sequence[NamedFigure], series: list[Series]) -> list[dict[str, str]]:

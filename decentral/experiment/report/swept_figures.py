@@ -60,7 +60,7 @@ def list_panels(table: EstimateTable, y: str, x: str) -> list[Panel]:
     """
     columns = {column.key: column for column in table.columns}
     if y not in columns:
-        remedy = "for curves, report one comparison, such as a sweep's folder in cells/"
+        remedy = "for curves, such as loss, report a sweep or one comparison"
         raise ConfigError(f"found no result {y!r}; there are {', '.join(columns)}; {remedy}")
     if x not in table.keys:
         raise ConfigError(

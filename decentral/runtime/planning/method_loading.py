@@ -27,7 +27,7 @@ UNEVEN_RATIO = 1.1
 """Ratio of the largest to the smallest number of samples of a node above which equal weighting is reported."""
 EQUAL_WEIGHTING_NOTICE = (
     "nodes hold different numbers of training samples but have equal weights, so a sample of a small node weighs more; "
-    "only fedavg, mime, mime-lite and curriculum weight nodes by their samples"
+    "only fedavg, feddf, mime, mime-lite and curriculum weight nodes by their samples"
 )
 UNBIASED_METHODS = "async-sgd with assign: random or shuffled and a constant rule, or fedfix, has no such bias"
 

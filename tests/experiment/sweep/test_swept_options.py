@@ -9,10 +9,13 @@ from typing import Any
 import pytest
 
 import decentral as api
+from decentral.experiment.report import joint_page, page
 from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.joint_report import JointReport, read_joint_report
+from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.sweep.cells import list_cells
 from decentral.experiment.sweep.folder import SweepFolder
+from decentral.topology.drawing.picture import Picture
 from tests.cli.conftest import Command
 from tests.experiment.report.sketches import repeat_seeds
 from tests.experiment.report.verdicts import LONG, assert_fits
@@ -119,3 +122,18 @@ def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> No
     assert re.search(r"edges in a and dsgd .* in b tie in time", verdict)
     assert "ideal all-reduce" not in verdict
     assert "…" not in verdict
+
+
+def test_a_sweep_draws_the_curves_of_each_point_over_the_seeds_of_its_cells(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    drawn = []
+    monkeypatch.setattr(joint_page, "choose_panels", lambda *_: ([], 0))
+    monkeypatch.setattr(page, "draw_curves", lambda series, *_, **__: drawn.append(series[0].values) or Picture())
+    folder = run_sweep(tmp_path / "run", sweep={"batch_size": [4, 8], "seed": [0, 1]})
+    text = joint_page.write_joint_page(read_joint_report([folder]), ["test_loss"]).read_text()
+    assert "against rounds (batch_size=8)" in text
+    assert (folder / "report-files" / "figure-test_loss-round-2.pdf").exists()
+    recorded = [read_evaluations(path)[-1].test_loss for path in folder.glob("cells/*/*/seed-*/metrics.jsonl")]
+    assert len({*recorded}) == 4
+    assert {loss for values in drawn for loss in values["test_loss"][:, -1]} == {*recorded}
