@@ -192,7 +192,7 @@ def compare_simulated(
     Args:
         tuning: whether each method's settings are first chosen by the experiment's `tune:`.
         candidates: methods to run; by default those of the experiment.
-        share: those of them that this process runs and compares. A later call for all finds their results.
+        share: those of them that this process runs. A later call for all finds their results.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -242,10 +242,11 @@ def _compare_methods(
     Args:
         check: raises ConfigError for a run that cannot be performed here.
         data: this node's data, if it has already been loaded.
-        share: the methods to run; their folders are numbered as among all.
+        share: the methods to run, whose folders are numbered as among all. A part's comparison is not written.
     """
     methods = chosen.methods[share]
     results: dict[str, list[SeedResult]] = {method.label: [] for method in methods}
+    summary = recording if share == WHOLE else replace(recording, writes=False)
 
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
         folder = recording.folder / name
@@ -269,7 +270,7 @@ def _compare_methods(
         for index, prepared in numbered[first:] + numbered[:first]:
             name = f"{method_folder_name(index, prepared.label)}/seed-{seed}"
             results[prepared.label].append(finished.find_or_run(name, prepared, partial(perform, name, prepared)))
-        document = write_comparison(recording, prepared_runs, results, chosen, finished.fingerprint(prepared_runs))
+        document = write_comparison(summary, prepared_runs, results, chosen, finished.fingerprint(prepared_runs))
     return document
 
 

@@ -9,14 +9,13 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from decentral.config import Experiment
-from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.comparison.limit import add_limit, simulate_limits
 from decentral.experiment.launching.ranks import is_launched_by_decentral
-from decentral.experiment.prediction.comparison import REAL_FOLDER, simulate_all_seeds
+from decentral.experiment.prediction.comparison import REAL_FOLDER, simulate_all_seeds, simulate_measured
 from decentral.experiment.report.progress import show_activity
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison
-from decentral.runtime.launch.launchers.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import LaunchedRank, detect_launcher
 from decentral.runtime.launch.process_settings import count_cores
 
 MOST_SHARED_PARAMETERS = 10**7
@@ -32,30 +31,28 @@ def simulate_after_real_runs(experiment: Experiment, folder: Path | None, *, rep
     """
     if folder is None:
         return
-    seeds = len(experiment.seeds)
     with warnings.catch_warnings(action="ignore"):  # the real runs gave the same warnings
         if reports:
-            with show_activity(f"comparing the methods at {seeds} seeds"):
+            with show_activity(f"comparing the methods at {len(experiment.seeds)} seeds"):
                 simulate_all_seeds(experiment, folder, _ignore)
                 if experiment.limit:
                     add_limit(experiment, folder, _ignore)
-        elif share := _find_share(experiment, folder):
-            with show_activity(f"simulating {seeds} seeds") if share.start == 0 else nullcontext():
-                compared = simulate_all_seeds(experiment, folder, _ignore, share)
-                if experiment.limit:
-                    turn = (share.start - len(resolve_methods(experiment))) % share.step  # the dealing continues
-                    simulate_limits(experiment, compared, folder, _ignore, share=slice(turn, None, share.step))
+        elif is_launched_by_decentral() and (this := detect_launcher()):  # only then does the reporter wait for it
+            _simulate_share(experiment, folder, this)
 
 
-def _find_share(experiment: Experiment, folder: Path) -> slice | None:
-    """Return the methods that this rank simulates, if any. Only a launch by decentral waits for them to end."""
-    if not is_launched_by_decentral() or (this := detect_launcher()) is None:
-        return None
+def _simulate_share(experiment: Experiment, folder: Path, this: LaunchedRank) -> None:
+    """Deal the methods, and then the runs of the limit, to the first ranks, and simulate this rank's."""
     measured = read_comparison(folder / REAL_FOLDER / COMPARISON_FILE)
-    if measured.nodes * measured.parameters > MOST_SHARED_PARAMETERS:
-        return None
     count = min(count_cores() // experiment.threads, this.size, len(measured.methods))
-    return slice(this.rank, None, count) if this.rank < count else None
+    if this.rank >= count or measured.nodes * measured.parameters > MOST_SHARED_PARAMETERS:
+        return
+    with show_activity(f"simulating {len(experiment.seeds)} seeds") if this.rank == 0 else nullcontext():
+        share = slice(this.rank, None, count)
+        compared = simulate_measured(experiment, measured, folder, measured.command, _ignore, share)
+        if experiment.limit:
+            share = slice((this.rank - len(measured.methods)) % count, None, count)
+            simulate_limits(experiment, compared, folder, _ignore, share=share)
 
 
 def _ignore(*_: object) -> None:

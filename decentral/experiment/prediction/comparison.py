@@ -50,20 +50,17 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
     prediction_folder = folder / PREDICTION_FOLDER
     prediction_folder.mkdir(exist_ok=True)
     write_consensus_steps(load_consensus_steps(folder), prediction_folder)
-    simulated = _simulate(experiment, measured, prediction_folder, command, progress)
+    simulated = simulate_measured(experiment, measured, prediction_folder, command, progress)
     return _write(folder, measured.model_copy(update={"predicted": simulated.methods}))
 
 
-def simulate_all_seeds(experiment: Experiment, folder: Path, progress: Progress, share: slice = WHOLE) -> Comparison:
-    """Make the folder's comparison, in virtual time as `predict_comparison` does, with the runs of `REAL_FOLDER`.
-
-    `share` is as in `compare_simulated`.
-    """
+def simulate_all_seeds(experiment: Experiment, folder: Path, progress: Progress) -> Comparison:
+    """Make the folder's comparison, in virtual time as `predict_comparison` does, with the runs of `REAL_FOLDER`."""
     measured = read_comparison(folder / REAL_FOLDER / COMPARISON_FILE)
-    simulated = _simulate(experiment, measured, folder, measured.command, progress, share)
+    simulated = simulate_measured(experiment, measured, folder, measured.command, progress)
     methods = [
         method.model_copy(update={"real_runs": tuple(map(_move_down, real.per_seed))})
-        for method, real in zip(simulated.methods, measured.methods[share], strict=True)
+        for method, real in zip(simulated.methods, measured.methods, strict=True)
     ]
     return _write(folder, simulated.model_copy(update={"methods": methods}))
 
@@ -72,7 +69,7 @@ def _move_down(run: SeedResult) -> SeedResult:
     return run.model_copy(update={"folder": f"{REAL_FOLDER}/{run.folder}"})
 
 
-def _simulate(
+def simulate_measured(
     experiment: Experiment,
     measured: Comparison,
     folder: Path,
@@ -80,6 +77,7 @@ def _simulate(
     progress: Progress,
     share: slice = WHOLE,
 ) -> Comparison:
+    """Do as `compare_simulated`, with the methods and the network of a comparison on real processes."""
     experiment = _apply_network(choose_baselines(experiment, simulated=False), measured)
     candidates = [_replace_ddp(method) for method in resolve_methods(experiment)]
     return compare_simulated(experiment, folder, command, progress, candidates=candidates, share=share)

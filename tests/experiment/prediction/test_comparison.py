@@ -129,5 +129,6 @@ def test_shares_of_the_methods_make_up_the_whole_comparison(tmp_path: Path, monk
     alone = compare_simulated(experiment, tmp_path / "alone", "a command", lambda *_: None)
     for first in (1, 0):
         compare_simulated(experiment, tmp_path / "shared", "a command", lambda *_: None, share=slice(first, None, 2))
+    assert not (tmp_path / "shared" / "comparison.json").exists(), "a verdict on some methods would mislead"
     monkeypatch.delattr("decentral.experiment.comparison.compare.run_and_record")  # nothing is left to run
     assert compare_simulated(experiment, tmp_path / "shared", "a command", lambda *_: None).methods == alone.methods
