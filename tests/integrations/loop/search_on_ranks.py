@@ -13,6 +13,7 @@ from time import monotonic, sleep
 from typing import Any
 from weakref import ref
 
+import psutil
 import torch
 from numba.core import event
 from torch import Tensor, nn
@@ -28,10 +29,25 @@ MOST_WRAPS = 3
 """A model survives a search for garbage if a thread happens to be reading its progress."""
 
 
-def count_resources() -> dict[str, int]:
-    """Count open files, mappings of shared memory and threads."""
-    maps = Path("/proc/self/maps").read_text().count("memfd:decentral")
-    return {"files": len(os.listdir("/proc/self/fd")), "maps": maps, "threads": threading.active_count()}
+def list_files() -> list[str]:
+    """Name the open files, except calls at the port of torch's default group, which any program here can make."""
+    sockets = {str(each.fd): each for each in psutil.Process().net_connections()}
+    calls = {number for number, each in sockets.items() if each.laddr in ports_of_torch}
+    numbers = set(os.listdir("/proc/self/fd")) - calls
+    return [str(sockets.get(number) or os.path.realpath(f"/proc/self/fd/{number}")) for number in numbers]
+
+
+def list_resources() -> dict[str, list[str]]:
+    """Name the open files, the mappings of shared memory and the threads."""
+    maps = [line for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:decentral" in line]
+    return {"files": list_files(), "maps": maps, "threads": [thread.name for thread in threading.enumerate()]}
+
+
+def list_resources_of_job() -> dict[str, list[str]]:
+    """Name what is held once the job has opened all that it keeps, such as its port and the pairs of gloo."""
+    decentral.unwrap(train("dsgd")[0])
+    torch.distributed.barrier()
+    return list_resources()
 
 
 def list_large_tensors(but: nn.Module | None = None) -> list[tuple[int, ...]]:
@@ -43,11 +59,11 @@ def list_large_tensors(but: nn.Module | None = None) -> list[tuple[int, ...]]:
     return [tuple(tensor.shape) for tensor in large if tensor.untyped_storage().data_ptr() not in addresses]
 
 
-def check_freed(at_first: dict[str, int], method: str, but: nn.Module | None = None) -> None:
+def check_freed(at_first: dict[str, list[str]], method: str, but: nn.Module | None = None) -> None:
     """Fail if more is held than at first, or any large tensor except a model's. A thread may take a moment to end."""
     deadline = monotonic() + PATIENCE_S
-    while list_large_tensors(but) or any(count > at_first[kind] for kind, count in count_resources().items()):
-        assert monotonic() < deadline, (method, list_large_tensors(but), at_first, count_resources())
+    while list_large_tensors(but) or any(len(held) > len(at_first[kind]) for kind, held in list_resources().items()):
+        assert monotonic() < deadline, (method, list_large_tensors(but), at_first, list_resources())
         sleep(0.01)
 
 
@@ -71,8 +87,7 @@ def train(method: str, in_plain_loop: bool = False, **options: Any) -> tuple[nn.
 
 
 def search_with_unwrap(methods: list[str]) -> None:
-    decentral.unwrap(train("dsgd")[0])  # the first run opens what the job keeps, such as its port
-    at_first = count_resources()
+    at_first = list_resources_of_job()
     for method in methods:
         with event.install_recorder("numba:compile") as compilations:
             model, optimizer = train(method)
@@ -89,9 +104,7 @@ def search_with_unwrap(methods: list[str]) -> None:
 def search_without_unwrap(methods: list[str]) -> None:
     """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use."""
     kept, optimizer = train("streaming", max_slowdown=1)  # so that exchanges keep the mean, whatever the ranks' speeds
-    decentral.unwrap(train("dsgd")[0])
-    torch.distributed.barrier()
-    at_first = count_resources()
+    at_first = list_resources_of_job()
     gc.freeze()  # hides the tensors of the kept model
     for method in methods:
         references = [ref(train(method, in_plain_loop)[0]) for in_plain_loop in (False, method == "streaming")]
@@ -117,6 +130,7 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore")
     small_vectors.SMALL_BYTES = 0  # so that the weights move in shared memory, as those of real models do
     decentral.init(transport, timeout_s=120)
+    ports_of_torch = {each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN}
     torch.optim.SGD([torch.zeros(1)]).step()  # the first optimizer imports modules, whose frames stay alive
     gc.collect()
     gc.freeze()  # so that the searches for tensors are short
