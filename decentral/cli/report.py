@@ -1,5 +1,6 @@
 """`decentral report RUN...`: write the report of a recorded run, of a sweep, or of several comparisons."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -7,6 +8,7 @@ import typer
 
 from decentral.cli.compare import report_script_comparison
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, Plot
 from decentral.cli.speedup import report_comparison
 from decentral.errors import ConfigError
@@ -25,6 +27,11 @@ def report(
 
     Runs that differ only in their seeds are pooled. `report-files/` gets the tables as CSV and LaTeX, and plots as PDF.
     """
+    with import_without_collection():  # the figures too: the process ends with them, and to collect them takes a fifth
+        _report(runs, json, plot or ())
+
+
+def _report(runs: Sequence[Path], json: bool, plots: Sequence[str]) -> None:
     from decentral.experiment.report.joint_report import is_sweep, read_joint_report
     from decentral.experiment.report.joint_table import read_joint_comparison
     from decentral.experiment.report.updating import update_joint_report
@@ -33,10 +40,10 @@ def report(
     if len(runs) > 1 or is_sweep(runs[0]):
         joint = read_joint_report(runs)
         by_folder = {} if joint.sweep else {"methods": read_joint_comparison(runs).to_document()}
-        print_joint_report(joint, update_joint_report(joint, plot or ()), json, **by_folder)
+        print_joint_report(joint, update_joint_report(joint, plots), json, **by_folder)
     elif not (runs[0] / DOCUMENT_FILE).exists():
-        report_comparison(runs[0], json, plot or ())
-    elif plot:
+        report_comparison(runs[0], json, plots)
+    elif plots:
         raise ConfigError(f"found --plot for {runs[0]}, which compares a script and has no curves; omit it")
     else:
         report_script_comparison(read_script_comparison(runs[0]), runs[0], json)

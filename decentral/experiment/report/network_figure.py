@@ -1,6 +1,6 @@
 """Draws the graph of a comparison with the bandwidths of its edges."""
 
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 import matplotlib
@@ -31,9 +31,12 @@ def draw_network(links: Links, nodes: int) -> Picture | None:
     graph = nx.empty_graph(nodes)
     graph.add_edges_from(edge.between for edge in links.edges)
     layout = compute_layout(graph, **LAYOUT_OPTIONS)
-    figure = Picture(figsize=(7.2, 4.6))
-    axes = figure.add_axes((0, 0, 0.74, 1), frameon=False, xticks=(), yticks=(), xlim=(-1.2, 1.2), ylim=(1.2, -1.15))
     classes = group_bandwidths([edge.rate_bit_s or inf for edge in links.edges])
+    height = 3.5
+    legend_share = (0.3 + 0.18 * ceil(len(classes) / 2)) / height
+    figure = Picture(figsize=(4.7, height))
+    area = (0, legend_share, 1, 1 - legend_share)
+    axes = figure.add_axes(area, frameon=False, xticks=(), yticks=(), xlim=(-1.2, 1.2), ylim=(1.25, -1.15))
     scale = float(np.clip((60 / len(links.edges)) ** 0.5, 0.25, 1))
     handles = []
     for number, rates in enumerate(classes):
@@ -46,7 +49,7 @@ def draw_network(links: Links, nodes: int) -> Picture | None:
         handles.append(Line2D([], [], label=f"{name} ({len(curves):,})", **style))
     _draw_nodes(axes, layout.points, links.names or {})
     legend = figure.legend(
-        handles=handles, loc="center right", frameon=False, title="Bandwidth (edges)", labelcolor=INK
+        handles=handles, loc="lower center", ncols=2, frameon=False, title="Bandwidth (edges)", labelcolor=INK
     )
     legend.get_title().set_color(INK)
     return figure
@@ -67,4 +70,4 @@ def _draw_nodes(axes: Axes, points: Floats, names: dict[int, str]) -> None:
         axes.text(x, y, str(node), ha="center", va="center_baseline", size=7.5, color="white", weight="bold", zorder=4)
         if node in names:
             name = to_printable(names[node])[:24]
-            axes.text(x, y + 0.065, name, ha="center", va="top", size=7, color=INK, zorder=4, parse_math=False)
+            axes.text(x, y + 0.08, name, ha="center", va="top", size=7, color=INK, zorder=4, parse_math=False)

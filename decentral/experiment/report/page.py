@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from importlib import resources
 from itertools import chain
 from pathlib import Path
@@ -36,9 +36,11 @@ from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.headline import build_verdict, describe_target
 from decentral.experiment.report.network_figure import draw_network
 from decentral.experiment.report.network_texts import describe_links, describe_pairs, describe_sides
+from decentral.experiment.report.outputs import PAGE_FILE, RenderedFigures
 from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import format_name, format_value, in_seconds, to_printable
+from decentral.experiment.report.rendering import PlannedFigure, render_figures
 from decentral.experiment.report.scopes import shows_worst_node
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.site_table import build_site_table
@@ -51,7 +53,7 @@ from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import read_time
 from decentral.runtime.atomic_write import write_atomically
 from decentral.topology.auto.plan import LISTED_GROUPS
-from decentral.topology.drawing.picture import Picture, render_svg
+from decentral.topology.drawing.picture import render_svg
 
 NODE_DIFFERENCES = (
     "heterogeneity",
@@ -62,19 +64,18 @@ NODE_DIFFERENCES = (
     "consensus_sharpness",
 )
 """Quantities of the section "Between nodes", which show how the nodes' data and models differ."""
-NamedFigure = tuple[str, str, Picture]
-"""A name for its file, its title, and the picture."""
 
 _MARK = b'<p class="kind">decentral speed-up report</p>'
 """What the pages of all releases have, and a user's own page lacks."""
 
 
-def write_report(folder: Path, plots: Sequence[str] = ()) -> Path:
+def write_report(folder: Path, plots: Sequence[str] = (), known: RenderedFigures | None = None) -> Path:
     """Write `report.html` atomically into a comparison's folder, and `report-files`; return the page's path.
 
     Args:
         folder: contains the `Comparison`, and for each run a folder with `metrics.jsonl`.
         plots: further quantities to draw against rounds, bytes and time.
+        known: as in `render_figures`.
 
     Raises:
         ConfigError: a file is missing, cut short or of another kind, there is no such quantity, or a file cannot be
@@ -84,7 +85,7 @@ def write_report(folder: Path, plots: Sequence[str] = ()) -> Path:
     series = read_series(folder, comparison)
     method_series = series[: len(comparison.methods)]  # without the limit
     check_measured(series, *plots)
-    figures = [] if comparison.script else draw_main_curves(comparison, series, plots)
+    figures = [] if comparison.script else render_figures(plan_main_curves(comparison, series, plots), known)
     page = write_page(
         folder,
         "report.html.j2",
@@ -99,9 +100,9 @@ def write_report(folder: Path, plots: Sequence[str] = ()) -> Path:
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
-        curves=_render_curves(figures, series),
+        curves=figures,
         strips=_place_repetitions(comparison) if comparison.script else [],
-        between=_between(method_series),
+        between=render_figures(_plan_differences(method_series), known),
         pace=build_throughput_section(comparison, method_series),
         repulsions=compute_repulsions(comparison, series),
         graphs=_graphs(comparison),
@@ -116,9 +117,7 @@ def write_report(folder: Path, plots: Sequence[str] = ()) -> Path:
         network=_draw_network(comparison),
     )
     table = build_estimates([Point("", {}, comparison, read_settings(folder, comparison))], [{}])
-    write_paper_files(
-        folder, table, build_grids(table), [(f"figure-{n}", title, picture) for n, title, picture in figures]
-    )
+    write_paper_files(folder, table, build_grids(table), figures)
     return page
 
 
@@ -128,7 +127,7 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
     Raises:
         ConfigError: the page cannot be written, or another program's page has its name.
     """
-    path = folder / "report.html"
+    path = folder / PAGE_FILE
     refuse_existing(
         path, path.is_file() and _MARK in path.read_bytes(), "it is no report of decentral, so move it away"
     )
@@ -193,15 +192,15 @@ def _choose_objective_curves(measured: Sequence[str]) -> list[tuple[str, str]]:
     return [(x, y) for x, y in pairs if y in measured]
 
 
-def draw_main_curves(comparison: Comparison, series: list[Series], plots: Sequence[str] = ()) -> list[NamedFigure]:
-    """Draw the large figures of the page, with those of the quantities `plots`."""
+def plan_main_curves(comparison: Comparison, series: list[Series], plots: Sequence[str] = ()) -> list[PlannedFigure]:
+    """Return the large figures of the page, with those of the quantities `plots`."""
     measured = list_measured(series)
     groups = [_choose_curves(comparison, series), _choose_objective_curves(measured)]
     if select_scores(comparison)[0] in OPTIMIZATION_COLUMNS:
         groups.reverse()
     groups.append(list_plotted_curves(comparison, plots))
     pairs = dict.fromkeys(chain(*groups))
-    return [draw_named_curves(comparison, series, x, y) for x, y in pairs if y != "loss" or y in measured]
+    return [plan_curves(comparison, series, x, y) for x, y in pairs if y != "loss" or y in measured]
 
 
 def list_plotted_curves(comparison: Comparison, plots: Sequence[str]) -> list[tuple[str, str]]:
@@ -209,23 +208,18 @@ def list_plotted_curves(comparison: Comparison, plots: Sequence[str]) -> list[tu
     return [(x, y) for y in plots for x in _list_costs(comparison)]
 
 
-def draw_named_curves(comparison: Comparison, series: list[Series], x: str, y: str) -> NamedFigure:
-    """Draw a large figure of one quantity against another."""
+def plan_curves(comparison: Comparison, series: list[Series], x: str, y: str) -> PlannedFigure:
+    """Return a large figure of one quantity against another."""
     measurement = series[0].measurement
     name = format_title(y, measurement)
     model = describe_model(y, measurement)
     subject = (name if y == "metric" else name.capitalize()) + (f" ({model})" if model else "")
-    target = comparison.target if y == comparison.score else None
-    return f"{y}-{x}", f"{subject} against {format_title(x, measurement)}", draw_curves(series, x, y, target=target)
-
-
-def _render_curves(figures: Sequence[NamedFigure], series: list[Series]) -> list[dict[str, str]]:
-    """Return the title and the SVG of each large figure."""
-    lines = f"one line per method: {', '.join(method.name for method in series)}"
-    return [
-        {"title": title, "svg": Markup(render_svg(picture, name, f"{title}; {lines}"))}
-        for name, title, picture in figures
-    ]
+    return PlannedFigure(
+        f"{y}-{x}",
+        f"{subject} against {format_title(x, measurement)}",
+        partial(draw_curves, series, x, y, target=comparison.target if y == comparison.score else None),
+        f"; one line per method: {', '.join(method.name for method in series)}",
+    )
 
 
 def _place_repetitions(comparison: Comparison) -> list[dict[str, Any]]:
@@ -242,16 +236,15 @@ def _place_repetitions(comparison: Comparison) -> list[dict[str, Any]]:
     ]
 
 
-def _between(series: list[Series]) -> list[dict[str, str]]:
-    """Draw the recorded differences between nodes as small figures, which share the curves' legend."""
-    figures = []
-    for key in NODE_DIFFERENCES:
-        # Omit a quantity that is zero in every run, as with all-reduce alone.
-        if any((np.nan_to_num(method.values[key]) > 0).any() for method in series):
-            label = f"{TITLES[key].capitalize()} against rounds; one line per method, with the colors of the table"
-            drawing = render_svg(draw_curves(series, "round", key, small=True), f"{key}-rounds", label)
-            figures.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
-    return figures
+def _plan_differences(series: list[Series]) -> list[PlannedFigure]:
+    """Return a small figure of each difference between nodes, unless it is zero in every run, as with all-reduce."""
+    details = " against rounds; one line per method, with the colors of the table"
+    draw = partial(draw_curves, series, "round", small=True)
+    return [
+        PlannedFigure(f"{key}-rounds", TITLES[key].capitalize(), partial(draw, key), details, is_large=False)
+        for key in NODE_DIFFERENCES
+        if any((np.nan_to_num(method.values[key]) > 0).any() for method in series)
+    ]
 
 
 def _draw_network(comparison: Comparison) -> str:

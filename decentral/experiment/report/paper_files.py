@@ -15,42 +15,41 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.report import latex
 from decentral.experiment.report.estimates import EstimateTable
 from decentral.experiment.report.grids import Grid
+from decentral.experiment.report.outputs import PAPER_FOLDER, RenderedFigure
+from decentral.experiment.report.rendering import PAPER_FONTS
 from decentral.experiment.sweep.swept_values import format_setting
 from decentral.runtime.atomic_write import write_atomically
-from decentral.topology.drawing.picture import Picture
 
-FOLDER = "report-files"
 _LIST_FILE = ".written"
 
 
 def write_paper_files(
-    folder: Path, table: EstimateTable, grids: Sequence[Grid], figures: Sequence[tuple[str, str, Picture]]
+    folder: Path, table: EstimateTable, grids: Sequence[Grid], figures: Sequence[RenderedFigure]
 ) -> Path:
     """Write the files beside a folder's page, in place of those of an earlier report, and return their folder.
 
     Args:
         table: is written as CSV.
         grids: are written as LaTeX.
-        figures: for each a name for its file, its caption, and the picture.
+        figures: are written as PDF.
 
     Raises:
         ConfigError: the files cannot be written, or the user has written or edited one of them.
     """
     tables = {f"table-{grid.name}.tex": latex.format_tables(grid) for grid in grids}
-    captions = {f"{name}.pdf": caption for name, caption, _ in figures}
+    pdfs = {f"figure-{figure.name}.pdf": figure for figure in figures}
+    captions = {name: figure.title for name, figure in pdfs.items()}
     texts = {"results.csv": format_csv(table), **tables, "report.tex": latex.format_document(tables, captions)}
-    files = {name: text.encode() for name, text in texts.items()}
-    with warnings.catch_warnings(action="ignore"):  # one for each letter that the font lacks
-        files |= {f"{name}.pdf": _render_pdf(picture) for name, _, picture in figures}
+    files = {name: text.encode() for name, text in texts.items()} | {name: each.pdf for name, each in pdfs.items()}
     if figures and (lacking := _find_lacking_signs(texts["results.csv"])):
         warnings.warn(f"the font of the PDF plots lacks {lacking[:20]}, and shows boxes", Notice, stacklevel=2)
     try:
-        _replace_files(folder / FOLDER, files)
+        _replace_files(folder / PAPER_FOLDER, files)
     except OSError as error:
         raise ConfigError(
-            f"{folder / FOLDER}: cannot be written ({error.strerror}); free disk space or check the permissions"
+            f"{folder / PAPER_FOLDER}: cannot be written ({error.strerror}); free disk space or check the permissions"
         ) from error
-    return folder / FOLDER
+    return folder / PAPER_FOLDER
 
 
 def _replace_files(folder: Path, files: Mapping[str, bytes]) -> None:
@@ -81,14 +80,8 @@ def _list_untouched(folder: Path) -> set[str]:
 
 
 def _find_lacking_signs(text: str) -> str:
-    known = get_font(findfont(FontProperties())).get_charmap()
+    known = {code for font in PAPER_FONTS for code in get_font(findfont(FontProperties(family=font))).get_charmap()}
     return "".join(sign for sign in dict.fromkeys(text) if sign.isprintable() and ord(sign) not in known)
-
-
-def _render_pdf(picture: Picture) -> bytes:
-    content = io.BytesIO()
-    picture.savefig(content, format="pdf", metadata={"CreationDate": None})
-    return content.getvalue()
 
 
 def list_plain_records(table: EstimateTable) -> list[dict[str, Any]]:

@@ -12,7 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report.columns import select_columns, sort_by_importance
 from decentral.experiment.report.figures import topology_svg
 from decentral.experiment.report.headline import build_verdict
-from decentral.experiment.report.page import draw_main_curves, write_report
+from decentral.experiment.report.page import plan_main_curves, write_report
 from decentral.experiment.report.quantities import format_value, in_bytes, in_seconds
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.tables import build_explanations, build_plain_rows, build_rows
@@ -93,7 +93,7 @@ def test_the_network_lab_stands_above_the_numbers_that_it_made(tmp_path: Path) -
 def test_what_was_measured_between_nodes_is_drawn_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decentral.experiment.report.page.draw_main_curves", lambda *_: [])
+    monkeypatch.setattr("decentral.experiment.report.page.plan_main_curves", lambda *_: [])
     comparison = write_comparison(tmp_path, [GOSSIP[0], ALLREDUCE], rounds=30, topologies={"ring": GRAPHS["ring"]})
     for metrics in tmp_path.glob("*/metrics.jsonl"):
         further = {"heterogeneity": 0.5, "disagreement": 0.1}
@@ -122,7 +122,7 @@ def test_the_first_figure_has_the_score_of_the_verdict(
             for row in read_evaluations(metrics)
         ]
         metrics.write_text("".join(row.model_dump_json() + "\n" for row in rows))
-    names = [name for name, _, _ in draw_main_curves(comparison, read_series(tmp_path, comparison))]
+    names = [figure.name for figure in plan_main_curves(comparison, read_series(tmp_path, comparison))]
     assert names[0] == first
     assert {name.partition("-")[0] for name in names} >= {"accuracy", "test_loss", "loss"}
 
@@ -150,7 +150,7 @@ def test_the_seeds_of_free_runs_are_drawn_together_though_their_mean_steps_diffe
 
 
 def test_users_strings_stay_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.experiment.report.page._between", lambda _: [])  # they have no legend
+    monkeypatch.setattr("decentral.experiment.report.page._plan_differences", lambda _: [])  # they have no legend
     comparison = write_comparison(tmp_path, **CASES["hostile"])
     page = checked(tmp_path, comparison)
     assert "<script" not in page

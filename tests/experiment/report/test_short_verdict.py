@@ -9,7 +9,7 @@ import pytest
 
 import decentral
 from decentral.experiment.report.headline import build_verdict
-from decentral.experiment.report.page import draw_main_curves
+from decentral.experiment.report.page import plan_main_curves
 from decentral.experiment.report.series import read_series
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.recipe import Recipe
@@ -111,6 +111,6 @@ def test_headers_say_which_clock_and_whose_model(changes: Any, clock: str, model
 )
 def test_axes_say_which_clock_and_whose_model(changes: Any, clock: str, model: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS], seeds=[0], **changes)
-    pictures = {name: picture for name, _, picture in draw_main_curves(comparison, read_series(tmp_path, comparison))}
-    (axes,) = pictures["accuracy-seconds"].axes
+    figures = {figure.name: figure for figure in plan_main_curves(comparison, read_series(tmp_path, comparison))}
+    (axes,) = figures["accuracy-seconds"].draw().axes
     assert (axes.get_xlabel(), axes.get_ylabel()) == (f"{clock} of training (seconds)", f"test accuracy\n({model})")

@@ -48,7 +48,7 @@ def told(
 @pytest.fixture(autouse=True)
 def without_other_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take longer than the tests."""
-    for name in ("draw_main_curves", "_between", "_graphs"):
+    for name in ("plan_main_curves", "_plan_differences", "_graphs"):
         monkeypatch.setattr(report, name, lambda *_: [])
 
 
