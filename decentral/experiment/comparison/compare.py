@@ -192,7 +192,7 @@ def compare_simulated(
     Args:
         tuning: whether each method's settings are first chosen by the experiment's `tune:`.
         candidates: methods to run; by default those of the experiment.
-        share: those of them that this process runs. A later call for all finds their results.
+        share: the seeds that this process runs, with one of each method. A later call for all finds their results.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -242,9 +242,9 @@ def _compare_methods(
     Args:
         check: raises ConfigError for a run that cannot be performed here.
         data: this node's data, if it has already been loaded.
-        share: the methods to run, whose folders are numbered as among all. A part's comparison is not written.
+        share: the seeds to run. A part's comparison is not written.
     """
-    methods = chosen.methods[share]
+    methods = chosen.methods
     results: dict[str, list[SeedResult]] = {method.label: [] for method in methods}
     summary = recording if share == WHOLE else replace(recording, writes=False)
 
@@ -259,11 +259,11 @@ def _compare_methods(
             return fitted.summarize(name, metrics.evaluations, f"{PARTIAL}: the other nodes finished without node 0")
         return result
 
-    for seed_index, seed in enumerate(experiment.seeds):
+    for seed_index, seed in [*enumerate(experiment.seeds)][share]:
         prepared_runs = prepare_all(experiment, methods, seed, consensus_steps, data, check)
         numbered = [
             (index, prepared)
-            for index, prepared in zip(range(len(chosen.methods))[share], prepared_runs, strict=True)
+            for index, prepared in enumerate(prepared_runs)
             if seed_index < prepared.method.count_seeds(experiment.seeds)
         ]
         first = seed_index % max(len(numbered), 1)

@@ -47,7 +47,7 @@ def simulate_limits(
     tuning: bool = False,
     share: slice = WHOLE,
 ) -> list[MethodResult]:
-    """Return the limit's results for the whole budget, and then for any shorter ones; or a `share` of these."""
+    """Return the limit's results for the whole budget, and then for any shorter ones, at a `share` of seeds."""
     budget_s = experiment.budget_s
     changes: dict[str, dict[str, object]] = {LIMIT_FOLDER: {}}
     if compared.target is None and budget_s is not None:
@@ -57,13 +57,13 @@ def simulate_limits(
     def simulate(name: str) -> MethodResult:
         (folder / name).mkdir(parents=True, exist_ok=True)
         changed = limit_experiment.model_copy(update=changes[name])
-        (result,) = compare_simulated(changed, folder / name, compared.command, progress, tuning).methods
+        (result,) = compare_simulated(changed, folder / name, compared.command, progress, tuning, share=share).methods
         runs = [run.model_copy(update={"folder": f"{name}/{run.folder}"}) for run in result.per_seed]
         return result.model_copy(update={"name": LIMIT_NAME, "baseline": True, "per_seed": runs})
 
     with warnings.catch_warnings(action="ignore"):  # the compared runs gave the same warnings
         limit_experiment = _build_limit_experiment(experiment, compared)
-        return [*map(simulate, [*changes][share])]
+        return [*map(simulate, changes)]
 
 
 def _build_limit_experiment(experiment: Experiment, compared: Comparison) -> Experiment:

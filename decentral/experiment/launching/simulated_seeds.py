@@ -1,7 +1,7 @@
 """Simulates all seeds of an experiment with `real_seeds`, once its real runs have ended.
 
 The ranks that decentral has started already hold the modules and the data, so as many of them as there are cores
-divide the methods among themselves. The process that reports then finds their results, and runs whatever is left.
+divide the seeds among themselves. The process that reports then finds their results, and runs whatever is left.
 """
 
 import warnings
@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from decentral.config import Experiment
+from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.comparison.limit import add_limit, simulate_limits
 from decentral.experiment.launching.ranks import is_launched_by_decentral
 from decentral.experiment.prediction.comparison import REAL_FOLDER, simulate_all_seeds, simulate_measured
@@ -42,16 +43,16 @@ def simulate_after_real_runs(experiment: Experiment, folder: Path | None, *, rep
 
 
 def _simulate_share(experiment: Experiment, folder: Path, this: LaunchedRank) -> None:
-    """Deal the methods, and then the runs of the limit, to the first ranks, and simulate this rank's."""
+    """Deal the seeds to the first ranks, and simulate this rank's."""
     measured = read_comparison(folder / REAL_FOLDER / COMPARISON_FILE)
-    count = min(count_cores() // experiment.threads, this.size, len(measured.methods))
+    seed_counts = [method.count_seeds(experiment.seeds) for method in resolve_methods(experiment)]
+    count = min(count_cores() // experiment.threads, this.size, *seed_counts)
     if this.rank >= count or measured.nodes * measured.parameters > MOST_SHARED_PARAMETERS:
         return
     with show_activity(f"simulating {len(experiment.seeds)} seeds") if this.rank == 0 else nullcontext():
         share = slice(this.rank, None, count)
         compared = simulate_measured(experiment, measured, folder, measured.command, _ignore, share)
         if experiment.limit:
-            share = slice((this.rank - len(measured.methods)) % count, None, count)
             simulate_limits(experiment, compared, folder, _ignore, share=share)
 
 

@@ -120,15 +120,15 @@ def test_without_a_clock_nothing_is_predicted(tmp_path: Path) -> None:
         check_predictable(load_experiment(tmp_path / "experiment.yaml").experiment)
 
 
-def test_shares_of_the_methods_make_up_the_whole_comparison(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    methods = {"algorithm": "dsgd", "compare": [{"algorithm": "fedavg"}], "baselines": [{"algorithm": "allreduce"}]}
+def test_shares_of_the_seeds_make_up_the_whole_comparison(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    methods = {"algorithm": "dsgd", "compare": [], "baselines": [{"algorithm": "allreduce", "first_seeds": 2}]}
     prepared(
-        tmp_path, DIGITS, methods | {"clock": {"gradient_s": 0.1}, "rounds": 2, "diagnostics": [], "seeds": [3, 4]}
+        tmp_path, DIGITS, methods | {"clock": {"gradient_s": 0.1}, "rounds": 2, "diagnostics": [], "seeds": [3, 4, 5]}
     )
     experiment = load_experiment(tmp_path / "experiment.yaml").experiment
     alone = compare_simulated(experiment, tmp_path / "alone", "a command", lambda *_: None)
     for first in (1, 0):
         compare_simulated(experiment, tmp_path / "shared", "a command", lambda *_: None, share=slice(first, None, 2))
-    assert not (tmp_path / "shared" / "comparison.json").exists(), "a verdict on some methods would mislead"
+    assert not (tmp_path / "shared" / "comparison.json").exists(), "a verdict on some seeds would mislead"
     monkeypatch.delattr("decentral.experiment.comparison.compare.run_and_record")  # nothing is left to run
     assert compare_simulated(experiment, tmp_path / "shared", "a command", lambda *_: None).methods == alone.methods
