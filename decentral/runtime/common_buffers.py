@@ -138,7 +138,7 @@ def _average(
 
 def may_lose_nodes(driver: Driver) -> bool:
     """Return whether the run goes on if a node fails."""
-    return driver.find_cohort(driver.hosted_nodes[0]) is not None
+    return driver.find_component(driver.hosted_nodes[0]) is not None
 
 
 def can_broadcast(driver: Driver, algorithm: Algorithm) -> bool:

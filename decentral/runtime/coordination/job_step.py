@@ -1,8 +1,8 @@
 """Counts the job's step in an asynchronous run: the sum of all nodes' steps, divided by the number of nodes.
 
-A cohort is the set of nodes that train together at one time. When nodes come or go, the new cohort gets a count of its
-own, which goes on from the step that the job has reached. So the parts of a divided job advance side by side. When they
-meet again, the part that is the job (`survival/quorum.py`) keeps its step; if both are, the faster one does.
+Each connected component of the living nodes has a count of its own. When nodes come or go, the new component continues
+from the step that the job has reached. So the parts of a divided job advance side by side. When they meet again, the
+part that is the job (`survival/quorum.py`) keeps its step; if both are, the faster one does.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -16,16 +16,16 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import is_replicated, raise_number, read_values
 
 SETTLING_STEPS = 20
-"""Steps after which a cohort that is the job counts as that, even if all its nodes have come from minorities."""
+"""Steps after which a component that is the job counts as that, even if all its nodes have come from minorities."""
 
 
 class _Reading(NamedTuple):
-    """The count of a cohort, as last read from the store."""
+    """The count of a component, as last read from the store."""
 
-    first_step: int  # the job's step at which the cohort's count was 0
-    total: int  # sum of the steps that the cohort's nodes have reported
-    nodes: int  # number of nodes in the cohort
-    own_steps: int  # this node's steps at the time of the reading, in all cohorts
+    first_step: int  # the job's step at which the component's count was 0
+    total: int  # sum of the steps that the component's nodes have reported
+    nodes: int  # number of nodes in the component
+    own_steps: int  # this node's steps at the time of the reading, in all components
 
 
 class JobStep:
@@ -54,11 +54,11 @@ class JobStep:
         self._list_living = list_living
         self._is_job = is_job
         self._has_own_key = read_secret() is not None and not is_replicated(store)
-        self._cohort: Mapping[int, int] = {}
-        self._name = ""  # of the cohort's keys
-        self._is_in_job = True  # whether the cohort is the job
+        self._component: Mapping[int, int] = {}
+        self._name = ""  # of the component's keys
+        self._is_in_job = True  # whether the component is the job
         self._has_job_step = True  # whether this node's count has gone on from the job's, and not from a minority's
-        self._joined_steps = 0  # this node's steps when the cohort began
+        self._joined_steps = 0  # this node's steps when the component began
         self._own_steps = 0
         self._is_detached = False
         self._reading = _Reading(first_step=known, total=0, nodes=max(len(list_living()), 1), own_steps=0)
@@ -93,30 +93,30 @@ class JobStep:
         self._is_detached = True
 
     def _report_and_read(self, own_steps: int) -> _Reading:
-        cohort = self._list_living() or self._cohort or {self._node: 0}
-        if cohort != self._cohort:
-            self._enter(cohort)
+        component = self._list_living() or self._component or {self._node: 0}
+        if component != self._component:
+            self._enter(component)
         total = self._add_steps(own_steps - self._reading.own_steps)
         of_job, of_any = read_values(self._store, [f"{self._name}/job's first", f"{self._name}/first"])
         if self._is_in_job and (of_job is not None or own_steps >= self._joined_steps + SETTLING_STEPS):
             self._has_job_step = True
-        return _Reading(int(of_job or of_any or 0), total, len(cohort), own_steps)
+        return _Reading(int(of_job or of_any or 0), total, len(component), own_steps)
 
-    def _enter(self, cohort: Mapping[int, int]) -> None:
-        """Let a new cohort go on from the step that this node has reached. Its count may be above 0 already."""
-        self._cohort = cohort
-        self._name = f"{crc32(repr(sorted(cohort.items())).encode()):08x}"
-        self._is_in_job = self._is_job(cohort)
+    def _enter(self, component: Mapping[int, int]) -> None:
+        """Let a new component go on from the step that this node has reached. Its count may be above 0 already."""
+        self._component = component
+        self._name = f"{crc32(repr(sorted(component.items())).encode()):08x}"
+        self._is_in_job = self._is_job(component)
         self._has_job_step = self._has_job_step and self._is_in_job
         self._joined_steps = self._own_steps
-        first_step = self._compute_steps(self._reading.own_steps) - self._add_steps(0) // len(cohort)
+        first_step = self._compute_steps(self._reading.own_steps) - self._add_steps(0) // len(component)
         key = "job's first" if self._has_job_step else "first"
         raise_number(self._store, f"{self._name}/{key}", first_step)
 
     def _add_steps(self, steps: int) -> int:
-        """Add steps of this node to the cohort's count, and return the new count."""
+        """Add steps of this node to the component's count, and return the new count."""
         if not self._has_own_key:
             return int(self._store.add(self._name, steps))
         own_total = int(self._store.add(f"{self._name}/{self._node}", steps))
-        other_keys = [f"{self._name}/{node}" for node in self._cohort if node != self._node]
+        other_keys = [f"{self._name}/{node}" for node in self._component if node != self._node]
         return own_total + sum(int(total or 0) for total in read_values(self._store, other_keys))

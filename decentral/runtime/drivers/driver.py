@@ -135,7 +135,7 @@ class Driver(ABC):
         """Return the neighbors that a hosted node has lost since the last call, even if they have rejoined since."""
         return []
 
-    def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
+    def find_component(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
         """Return the nodes that train together with a hosted node, itself included; None if all nodes always do."""
         return None
 

@@ -50,12 +50,12 @@ class NodeHealth:
         reporter.report.neighbors = sorted(neighbors)
         reporter.periodic_tasks += [self._warn_of_spikes, announcements.tell_news]
 
-    def _find_cohort(self) -> tuple[int, ...]:
+    def _find_component(self) -> tuple[int, ...]:
         return tuple(range(self.reporter.reports.nodes))
 
     def list_others(self) -> list[int]:
         """Return the other nodes that train with this node now."""
-        return [node for node in self._find_cohort() if node != self.reporter.node]
+        return [node for node in self._find_component() if node != self.reporter.node]
 
     def is_evicted(self) -> bool:
         """Whether the others go on without this node."""

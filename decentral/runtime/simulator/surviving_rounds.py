@@ -74,8 +74,8 @@ class SurvivingRoundSimulator(EventSimulator):
     def pop_lost_neighbors(self, node: int) -> list[int]:
         return self.cluster.memberships[node].pop_lost_neighbors()
 
-    def find_cohort(self, node: int) -> tuple[int, ...]:
-        return self.cluster.memberships[node].find_cohort()
+    def find_component(self, node: int) -> tuple[int, ...]:
+        return self.cluster.memberships[node].find_component()
 
     @property
     def living_nodes(self) -> tuple[int, ...]:

@@ -58,8 +58,8 @@ class SurvivingDriver(RankDriver):
     def pop_lost_neighbors(self, node: int) -> list[int]:  # noqa: ARG002
         return self.membership.pop_lost_neighbors()
 
-    def find_cohort(self, node: int) -> tuple[int, ...]:  # noqa: ARG002
-        return self.membership.find_cohort()
+    def find_component(self, node: int) -> tuple[int, ...]:  # noqa: ARG002
+        return self.membership.find_component()
 
     @property
     def is_evicted(self) -> bool:

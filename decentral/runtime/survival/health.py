@@ -48,10 +48,10 @@ class SurvivingHealth(NodeHealth):
         self._pending_lines = deque[Callable[[], None]]()
         reporter.periodic_tasks += [self._follow_membership, self._tell_lines]
         super().__init__(reporter, announcements, world.transport, neighbors, world.has_lines)
-        self.companions = () if membership.is_evicted else membership.find_cohort()
+        self.companions = () if membership.is_evicted else membership.find_component()
 
-    def _find_cohort(self) -> tuple[int, ...]:
-        return self._membership.find_cohort()
+    def _find_component(self) -> tuple[int, ...]:
+        return self._membership.find_component()
 
     def is_evicted(self) -> bool:
         return self._membership.is_evicted
@@ -63,7 +63,7 @@ class SurvivingHealth(NodeHealth):
         If the store is gone, any node that is not evicted counts.
         """
         with suppress(StoreError):
-            return self._quorum.is_reached(self.companions, self._find_cohort())
+            return self._quorum.is_reached(self.companions, self._find_component())
         return bool(self.companions)
 
     @property
@@ -117,7 +117,7 @@ class SurvivingHealth(NodeHealth):
         self.announcements.tell(line, NodeEvent(line, "partial_average", {"covered": len(nodes), "nodes": total}))
 
     def _has_model_of_job(self, nodes: tuple[int, ...]) -> bool:
-        return self._quorum.is_reached(nodes, self._find_cohort())
+        return self._quorum.is_reached(nodes, self._find_component())
 
     def _tell_lines(self) -> None:
         while self._pending_lines:
@@ -131,10 +131,10 @@ class SurvivingHealth(NodeHealth):
         lost = self._neighbors if self.is_evicted() else self._membership.lost.copy()
         self.reporter.report.neighbors = sorted({*self._neighbors, *self._membership.bridges.copy()} - lost)
         self.reporter.report.lost_neighbors = sorted(self._neighbors & lost)
-        cohort = self._membership.find_cohort()
+        component = self._membership.find_component()
         if self.is_evicted():
             return
-        if cohort[0] == self.reporter.node:
-            self._quorum.follow(cohort, monotonic())
-        is_whole = len(cohort) == self.reporter.reports.nodes
-        self._membership.update_standing(is_job=is_whole or self._quorum.is_reached(cohort))
+        if component[0] == self.reporter.node:
+            self._quorum.follow(component, monotonic())
+        is_whole = len(component) == self.reporter.reports.nodes
+        self._membership.update_standing(is_job=is_whole or self._quorum.is_reached(component))

@@ -63,11 +63,11 @@ class SurvivingNode(Node):
                 self._restore(back)
                 has_returned = True
         self._forget_lost_neighbors()
-        cohort = self.driver.find_cohort(self.peer.node)
-        assert cohort is not None
-        self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
+        component = self.driver.find_component(self.peer.node)
+        assert component is not None
+        self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(component)))
         if self._health is not None:
-            self._health.companions = cohort
+            self._health.companions = component
         return has_returned
 
     def _rejoin(self) -> Return | None:

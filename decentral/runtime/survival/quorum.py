@@ -43,19 +43,19 @@ class Quorum:
         """Return the nodes that have started the job or are voters, and are not among `nodes`."""
         return sorted({*self._starting, *self.read_voters()}.difference(nodes))
 
-    def is_reached(self, nodes: Collection[int], cohort: Collection[int] = ()) -> bool:
+    def is_reached(self, nodes: Collection[int], component: Collection[int] = ()) -> bool:
         """Whether the part that consists of `nodes` is the job.
 
         Args:
-            cohort: the nodes that the part hears from. Of two halves within it, the first to ask is the job, since the
-                other may hang. But a half that had no share in the latest saved model yields to one that had.
+            component: the nodes that the part hears from. Of two halves within it, the first to ask is the job, since
+                the other may hang. But a half that had no share in the latest saved model yields to one that had.
         """
         if (finishers := self._read_nodes(_FINISHERS)) is not None and finishers.isdisjoint(nodes):
             return False
-        elsewhere = [node for node in self.read_voters().difference(nodes) if self._may_train(node, cohort)]
+        elsewhere = [node for node in self.read_voters().difference(nodes) if self._may_train(node, component)]
         if not nodes or len(nodes) != len(elsewhere):
             return len(nodes) > len(elsewhere)
-        if any(node in cohort for node in elsewhere):
+        if any(node in component for node in elsewhere):
             savers = self._read_nodes(_SAVERS) or set()
             if savers.isdisjoint(nodes) and not savers.isdisjoint(elsewhere):
                 return False
@@ -63,9 +63,9 @@ class Quorum:
             return propose(self._store, f"half/{versions}", str(min(nodes))) == str(min(nodes))
         return min(nodes) < min(elsewhere) or all(map(self._liveness.is_dead, elsewhere))
 
-    def _may_train(self, node: int, cohort: Collection[int]) -> bool:
+    def _may_train(self, node: int, component: Collection[int]) -> bool:
         """Whether a voter may have a model of another part. One that is back too late for any step has none."""
-        return self._liveness.has_stepped(node) if node in cohort else not self._liveness.has_ended(node)
+        return self._liveness.has_stepped(node) if node in component else not self._liveness.has_ended(node)
 
     def report_step(self, node: int, version: int) -> None:
         """Record that a node begins a step while the `Rumor` about it had this version."""
@@ -80,17 +80,17 @@ class Quorum:
         """Record that the part which consists of `nodes` has trained to the end as the job."""
         self._store.set(_FINISHERS, json.dumps([*nodes]))
 
-    def follow(self, cohort: Collection[int], now_s: float) -> None:
+    def follow(self, component: Collection[int], now_s: float) -> None:
         """Give newcomers a vote, and take the vote from nodes that are replaced or have long been absent.
 
-        The first node of a cohort, the nodes that train together, calls this about once a second.
+        The first node of a connected component of the living nodes calls this about once a second.
         """
         voters = self.read_voters()
-        absent = voters.difference(cohort)
+        absent = voters.difference(component)
         self._absent_since_s = {node: self._absent_since_s.get(node, now_s) for node in absent}
-        newcomers = set(cohort) - voters
+        newcomers = set(component) - voters
         dropped: set[int] = set()
-        if absent and self.is_reached(voters.intersection(cohort) or cohort):
+        if absent and self.is_reached(voters.intersection(component) or component):
             longest_absent = sorted(absent, key=lambda node: (self._absent_since_s[node], node))
             dropped = {node for node in absent if now_s > self._absent_since_s[node] + SETTLED_S}
             dropped.update(longest_absent[: len(newcomers)])

@@ -63,7 +63,7 @@ class ScriptRank(Rank):
 
     def on_driver(self, driver: SurvivingDriver) -> None:
         super().on_driver(driver)
-        driver.health.reporter.periodic_tasks.append(partial(self.network.see_cohort, self))
+        driver.health.reporter.periodic_tasks.append(partial(self.network.see_component, self))
 
     @property
     def origin(self) -> int:

@@ -49,7 +49,7 @@ class Job(Network):
         self._entries: Counter[tuple[int, str]] = Counter()
         self._restarts = dict.fromkeys(graph, RESTARTS)
         self._hangs: dict[ScriptRank, float] = {}  # since when each rank hangs
-        self._parts: dict[ScriptRank, tuple[Collection[int], float]] = {}  # each rank's cohort, and since when
+        self._parts: dict[ScriptRank, tuple[Collection[int], float]] = {}  # each rank's component, and since when
         self._arriving: dict[ScriptRank, int] = {}  # by rank that comes to the running job, its `Liveness` version then
         self._booting = len(schedule.arrivals_s)  # hosts that have yet to come
         self._savers: list[ScriptRank] = []
@@ -171,15 +171,15 @@ class Job(Network):
             require(checkpoint.step >= saved.step, violation)
         self.disks[rank.number] = checkpoint
 
-    def see_cohort(self, rank: ScriptRank) -> None:
-        """Record since when a rank has been with its present cohort."""
-        cohort = rank.membership.list_living().keys()
-        if rank not in self._parts or self._parts[rank][0] != cohort:
-            self._parts[rank] = cohort, self.now_s
+    def see_component(self, rank: ScriptRank) -> None:
+        """Record since when a rank has been with its present component."""
+        component = rank.membership.list_living().keys()
+        if rank not in self._parts or self._parts[rank][0] != component:
+            self._parts[rank] = component, self.now_s
 
     def _has_long_been(self, rank: ScriptRank, *, majority: bool) -> bool:
-        cohort, since_s = self._parts.get(rank, ((), inf))
-        return self.now_s > since_s + KNOWN_S and (2 * len(cohort) > len(self.schedule.graph)) == majority
+        component, since_s = self._parts.get(rank, ((), inf))
+        return self.now_s > since_s + KNOWN_S and (2 * len(component) > len(self.schedule.graph)) == majority
 
     def on_yield(self, follower: ScriptRank, guide: ScriptRank) -> None:
         """Check that a node may give up its step for that of another part."""
@@ -187,7 +187,7 @@ class Job(Network):
         own = follower.origin
         other = guide.origin
         require(own <= other, f"node {follower.number} gives up the newer state")
-        self.see_cohort(guide)
+        self.see_component(guide)
         is_minority = self._has_long_been(guide, majority=False) and not guide.membership.policy.standing.is_job
         is_job = own == other and self._has_long_been(follower, majority=True)
         require(not (is_job and is_minority), "the job takes a minority's step")

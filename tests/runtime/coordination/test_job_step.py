@@ -16,7 +16,7 @@ from tests.support.job_secrets import SECRET
 pytestmark = pytest.mark.timeout(60)
 
 NEAR_STEPS = 100
-Cohorts = dict[int, tuple[int, ...]]
+Components = dict[int, tuple[int, ...]]
 
 
 class FarClient:
@@ -31,10 +31,10 @@ class FarClient:
         return getattr(self._client, name)
 
 
-def open_total(rank: int, store: Store, cohorts: Cohorts | None = None, known: int = 0) -> JobStep:
-    """Return a rank's count in a job of two nodes, or of the `cohorts`; a majority of three nodes is the job."""
-    cohorts = cohorts or dict.fromkeys((0, 1), (0, 1))
-    return JobStep(store, rank, lambda: dict.fromkeys(cohorts[rank], 0), lambda nodes: len(nodes) > 1, known)
+def open_total(rank: int, store: Store, components: Components | None = None, known: int = 0) -> JobStep:
+    """Return a rank's count in a job of two nodes, or of the `components`; a majority of three nodes is the job."""
+    components = components or dict.fromkeys((0, 1), (0, 1))
+    return JobStep(store, rank, lambda: dict.fromkeys(components[rank], 0), lambda nodes: len(nodes) > 1, known)
 
 
 def report_steps(total: JobStep, steps: int) -> None:
@@ -78,23 +78,23 @@ def train(totals: dict[int, JobStep], steps: dict[int, int]) -> list[int]:
 
 
 def test_the_step_goes_by_the_nodes_that_train() -> None:
-    store, cohorts = HashStore(), dict.fromkeys((0, 1), (0, 1))
-    totals = {node: open_total(node, store, cohorts) for node in cohorts}
+    store, components = HashStore(), dict.fromkeys((0, 1), (0, 1))
+    totals = {node: open_total(node, store, components) for node in components}
     assert train(totals, {0: 30, 1: 10}) == [20, 20]
-    cohorts |= dict.fromkeys(range(4), (0, 1, 2, 3))
-    totals |= {node: open_total(node, store, cohorts, known=20) for node in (2, 3)}
+    components |= dict.fromkeys(range(4), (0, 1, 2, 3))
+    totals |= {node: open_total(node, store, components, known=20) for node in (2, 3)}
     assert train(totals, {0: 10, 1: 10, 2: 15, 3: 5}) == [30] * 4
-    cohorts |= dict.fromkeys((0, 1), (0, 1))  # as at first
+    components |= dict.fromkeys((0, 1), (0, 1))  # as at first
     assert train(totals, {0: 4, 1: 6}) == [35, 35]
 
 
 @pytest.mark.parametrize("minority_steps", [15, 500])
 def test_the_parts_of_a_partition_advance_side_by_side_and_the_job_keeps_its_step(minority_steps: int) -> None:
-    store, cohorts = HashStore(), dict.fromkeys(range(3), (0, 1, 2))
-    totals = {node: open_total(node, store, cohorts) for node in cohorts}
+    store, components = HashStore(), dict.fromkeys(range(3), (0, 1, 2))
+    totals = {node: open_total(node, store, components) for node in components}
     assert train(totals, dict.fromkeys(range(3), 10)) == [10] * 3
-    cohorts |= {0: (0,), 1: (1, 2), 2: (1, 2)}
+    components |= {0: (0,), 1: (1, 2), 2: (1, 2)}
     assert train(totals, {0: minority_steps, 1: 20, 2: 20}) == [10 + minority_steps, 30, 30]
-    cohorts |= dict.fromkeys(range(3), (0, 1, 2))
+    components |= dict.fromkeys(range(3), (0, 1, 2))
     assert train(totals, dict.fromkeys(range(3), 0)) == [30] * 3
     assert train(totals, dict.fromkeys(range(3), 10)) == [40] * 3

@@ -45,10 +45,10 @@ def test_each_absent_node_has_its_own_minute() -> None:
 
 def test_a_replacement_takes_the_vote_of_an_absent_node() -> None:
     voting = Quorum(HashStore(), [0, 1])
-    for now_s, cohort in enumerate([(1,), (1, 2), (2,), (2, 3), (3,), (3, 4)]):
-        Liveness(voting._store).record(Rumor(min(cohort) - 1, 1))
-        voting.follow(cohort, now_s)
-        assert voting.is_reached(cohort)
+    for now_s, component in enumerate([(1,), (1, 2), (2,), (2, 3), (3,), (3, 4)]):
+        Liveness(voting._store).record(Rumor(min(component) - 1, 1))
+        voting.follow(component, now_s)
+        assert voting.is_reached(component)
     assert voting.read_voters() == {3, 4}
 
 
@@ -65,11 +65,11 @@ def test_nodes_that_are_back_too_late_for_any_step_outvote_nobody() -> None:
     for node in (1, 2):
         liveness.declare_dead(node)
         liveness.record(Rumor(node, 2))
-    assert voting.is_reached([0], cohort=range(3))
-    assert not voting.is_reached([0], cohort=[0])  # out of reach, they may have stepped
+    assert voting.is_reached([0], component=range(3))
+    assert not voting.is_reached([0], component=[0])  # out of reach, they may have stepped
     for node in (1, 2):
         voting.report_step(node, 2)
-    assert not voting.is_reached([0], cohort=range(3))
+    assert not voting.is_reached([0], component=range(3))
 
 
 def test_no_other_part_is_the_job_once_one_has_finished() -> None:

@@ -173,12 +173,12 @@ class Membership(Generic[E]):
         """Whether this node has the lowest number among the nodes that it is connected with, as far as it has heard."""
         return self._census.is_first(self.node)
 
-    def find_cohort(self) -> tuple[int, ...]:
+    def find_component(self) -> tuple[int, ...]:
         """Return this node and the nodes that train together with it, as far as it has heard."""
-        return self._census.find_cohort(self.node)
+        return self._census.find_component(self.node)
 
     def list_living(self) -> dict[int, int]:
-        """Return a number for the present stay of each node of the cohort; nothing if this node is evicted."""
+        """Return a number for the present stay of each node of the component; nothing if this node is evicted."""
         return {} if self.is_evicted else self._census.list_incarnations(self.node)
 
     def tick(self) -> None:

@@ -34,7 +34,7 @@ class Census:
         self._graph = graph
         self._transport = transport
         self._rumors = {node: Rumor(node, 1) for node in transport.vacant}
-        self._cohorts: dict[int, tuple[int, ...]] = {}  # results of `find_cohort` since the last new rumor
+        self._components: dict[int, tuple[int, ...]] = {}  # results of `find_component` since the last new rumor
 
     @property
     def gone(self) -> set[int]:
@@ -67,20 +67,20 @@ class Census:
         is_new = rumor.version > self._get_latest(rumor.node).version
         if is_new:
             self._rumors[rumor.node] = rumor
-            self._cohorts.clear()
+            self._components.clear()
         return is_new
 
-    def find_cohort(self, node: int) -> tuple[int, ...]:
+    def find_component(self, node: int) -> tuple[int, ...]:
         """Return a node and the living nodes that are connected with it; all living nodes if the graph heals."""
-        if node not in self._cohorts:
+        if node not in self._components:
             living = nx.restricted_view(self._graph, self.gone - {node}, []).to_undirected(as_view=True)
             members = living if self._transport.heal else nx.node_connected_component(living, node)
-            self._cohorts[node] = tuple(sorted(members))
-        return self._cohorts[node]
+            self._components[node] = tuple(sorted(members))
+        return self._components[node]
 
     def list_incarnations(self, node: int) -> dict[int, int]:
-        """Return the version of the latest rumor about each node of `find_cohort`; it changes with each return."""
-        return {member: self.get_version(member) for member in self.find_cohort(node)}
+        """Return the version of the latest rumor about each node of `find_component`; it changes with each return."""
+        return {member: self.get_version(member) for member in self.find_component(node)}
 
     def is_first(self, node: int) -> bool:
         """Whether no path through living nodes leads from `node` to a node with a lower number."""

@@ -200,10 +200,10 @@ class SurvivingNeighbors(Neighbors):
             membership.guide = None if max(guides) < 0 else int(max(guides))
         return True
 
-    def find_cohort(self) -> tuple[int, ...]:
+    def find_component(self) -> tuple[int, ...]:
         """Return this node and the nodes that train together with it. Any thread may call this."""
         with self._lock:
-            return self._membership.find_cohort()
+            return self._membership.find_component()
 
     def list_living(self) -> dict[int, int]:
         """Return what `Membership.list_living` does. Any thread may call this."""

@@ -28,7 +28,7 @@ class _ViewQuorum(Quorum):
         super().__init__(world.store, world.starting_nodes)
         self.keeper = keeper
 
-    def is_reached(self, nodes: Collection[int], cohort: Collection[int] = ()) -> bool:  # noqa: ARG002
+    def is_reached(self, nodes: Collection[int], component: Collection[int] = ()) -> bool:  # noqa: ARG002
         return bool(nodes) and self.keeper.views.has_quorum
 
 
