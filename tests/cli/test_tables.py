@@ -9,7 +9,7 @@ import pytest
 from rich.text import Text
 
 from decentral.cli import bench, bench_compress, predicted_steps, trace
-from decentral.experiment.report.console import print_table
+from decentral.experiment.report.console import print_table, stdout
 from decentral.experiment.tracing.summary import RankSummary, TraceSummary
 from tests.cli.conftest import SMALL, Command
 from tests.experiment.report.sketches import EVERY, Sketch, Terminal, write_comparison
@@ -154,3 +154,14 @@ def test_tables_of_commands(command: str, decentral: Command, tmp_path: Path) ->
 def test_a_table_without_rows_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(["At", "Fault"], [])
     assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_rank", [False, True])
+def test_the_terminal_that_mpirun_gives_a_rank_gets_no_styles(is_rank: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    if is_rank:
+        monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "0")
+        monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
+    with redirect_stdout(Terminal()) as shown:
+        stdout().print("table", style="bold")
+    assert (shown.getvalue() == "table\n") == is_rank

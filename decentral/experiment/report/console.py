@@ -13,6 +13,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from decentral.runtime.launch.launchers.detection import is_rank
+
 UNLIMITED = 10**6  # width in characters of a file or a pipe
 PIPE_WIDTH = 80
 UNBROKEN_WIDTH = 16  # of the longest line of a cell that `fits_table` keeps whole, such as a range or a name
@@ -55,7 +57,9 @@ def stdout(pipe_width: int | None = None) -> Console:
     """
     options: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
     if sys.stdout.isatty():
-        return Console(**options)
+        if not is_rank():
+            return Console(**options)
+        options["force_terminal"] = False  # mpirun gives its ranks a terminal, even if it writes to a file
     return Console(**options, soft_wrap=pipe_width is None, width=pipe_width or UNLIMITED)
 
 
