@@ -17,16 +17,13 @@ from decentral.experiment.report.saturation import build_saturation_grids
 from decentral.experiment.report.saturation_figure import SATURATION_TITLE, draw_saturations
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.swept_figures import MOST_PANELS, choose_panels, draw_panel
-from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.method_result import MethodResult
-from decentral.experiment.results.pooling import Point
 
 
 def write_joint_page(report: JointReport, plots: Sequence[str], known: RenderedFigures | None = None) -> Path:
     """Write `report.html` and the folder `report-files`, and return the page's path.
 
     Args:
-        plots: further results to draw against each key, or curves to draw for the points of a sweep.
+        plots: further results to draw against each key, or curves to draw for each point.
         known: as in `render_figures`.
 
     Raises:
@@ -35,7 +32,7 @@ def write_joint_page(report: JointReport, plots: Sequence[str], known: RenderedF
     table = report.table
     saturations = report.saturations
     results = {column.key for column in table.columns}
-    curves = [name for name in dict.fromkeys(plots) if report.sweep and name in TITLES and name not in results]
+    curves = [name for name in dict.fromkeys(plots) if name in TITLES and name not in results]
     panels, left_out = choose_panels(table, [name for name in plots if name not in curves])
     planned = []
     if saturations:
@@ -68,23 +65,8 @@ def write_joint_page(report: JointReport, plots: Sequence[str], known: RenderedF
 
 def _plan_curves_of_points(report: JointReport, curves: Sequence[str]) -> Iterator[PlannedFigure]:
     for number, point in enumerate(report.points[:MOST_PANELS], start=1):
-        series = read_series(report.folder, _locate_runs(report, point))
+        series = read_series(report.folder, point.comparison)
         check_measured(series, *curves)
         for x, y in list_plotted_curves(point.comparison, curves):
             figure = plan_curves(point.comparison, series, x, y)
             yield figure._replace(name=f"{figure.name}-{number}", title=to_printable(f"{figure.title} ({point.title})"))
-
-
-def _locate_runs(report: JointReport, point: Point) -> Comparison:
-    """Return a point's comparison with its runs' folders relative to the sweep's: they may be in several cells."""
-
-    def locate(method: MethodResult) -> MethodResult:
-        runs = [
-            run.model_copy(update={"folder": str(report.cells[point.title, run.seed] / run.folder)})
-            for run in method.per_seed
-        ]
-        return method.model_copy(update={"per_seed": runs})
-
-    comparison = point.comparison
-    limit = comparison.limit and locate(comparison.limit)
-    return comparison.model_copy(update={"methods": [*map(locate, comparison.methods)], "limit": limit})

@@ -58,7 +58,6 @@ class JointReport:
         missing: why each of a sweep's cells has no result, by the cell's title.
         noises: the gradient noise that cells have estimated, by the title of their point.
         unfit: the methods that do not apply, by the title of their point.
-        cells: the subfolder with the comparison that has a sweep's runs, by the title of their point and their seed.
     """
 
     folder: Path
@@ -68,7 +67,6 @@ class JointReport:
     missing: Mapping[str, str] = field(default_factory=dict)
     noises: Mapping[str, float] = field(default_factory=dict)
     unfit: Mapping[str, Sequence[UnfitMethod]] = field(default_factory=dict)
-    cells: Mapping[tuple[str, int], Path] = field(default_factory=dict)
 
     @cached_property
     def joint(self) -> JointComparison:
@@ -163,12 +161,26 @@ def read_joint_report(folders: Sequence[Path]) -> JointReport:
     joint = read_joint_comparison(folders)
     settings = [read_settings(joint.folder / title, comparison) for title, comparison in joint.comparisons.items()]
     found = zip(joint.comparisons.items(), find_differences(settings), settings, strict=True)
-    points = [Point(title, _fill_network(values, each), each, own) for (title, each), values, own in found]
+    points = [
+        Point(title, _fill_network(values, each), _locate_runs(each, Path(title)), own)
+        for (title, each), values, own in found
+    ]
     commands = {title: comparison.command for title, comparison in joint.comparisons.items()}
     pooled = pool_seeds(verify_inputs(points, is_sweep=False))
     if "nodes" in pooled[0].values:
         pooled.sort(key=lambda point: point.comparison.nodes)
     return JointReport(joint.folder, pooled, commands)
+
+
+def _locate_runs(comparison: Comparison, subfolder: Path) -> Comparison:
+    """Return the comparison of a report's subfolder, with its runs' folders relative to the report's."""
+
+    def locate(method: MethodResult) -> MethodResult:
+        runs = [run.model_copy(update={"folder": str(subfolder / run.folder)}) for run in method.per_seed]
+        return method.model_copy(update={"per_seed": runs})
+
+    limit = comparison.limit and locate(comparison.limit)
+    return comparison.model_copy(update={"methods": [*map(locate, comparison.methods)], "limit": limit})
 
 
 def _fill_network(values: Mapping[str, Any], comparison: Comparison) -> dict[str, Any]:
@@ -188,14 +200,13 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
     points = []
     noises: dict[str, float] = {}
     unfit: dict[str, Sequence[UnfitMethod]] = {}
-    cells: dict[tuple[str, int], Path] = {}
     for cell in filter(folder.is_finished, folder.plan.cells):
         path = folder.locate_comparison(cell)
         comparison = read_comparison(path / COMPARISON_FILE)
         values = {key: value for key, value in cell.values.items() if key != SEED}
         title = ", ".join(f"{key}={format_setting(value)}" for key, value in values.items()) or "all seeds"
-        points.append(Point(title, values, comparison, read_settings(path, comparison)))
-        cells |= {(title, seed): path.relative_to(folder.path) for seed in comparison.seeds}
+        located = _locate_runs(comparison, path.relative_to(folder.path))
+        points.append(Point(title, values, located, read_settings(path, comparison)))
         if outcome := folder.read_outcome(cell):
             unfit.setdefault(title, outcome.unfit)
             if outcome.noise is not None:
@@ -206,7 +217,7 @@ def _read_sweep(folder: SweepFolder) -> JointReport:
         raise ConfigError(f"no cell in {folder.path} has finished; {title}: {reason}")
     plan = folder.plan
     pooled = pool_seeds(verify_inputs(points, is_sweep=True))
-    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit, cells)
+    return JointReport(folder.path, pooled, {"": plan.command}, plan.experiment, missing, noises, unfit)
 
 
 def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list[str]:

@@ -60,8 +60,9 @@ def list_panels(table: EstimateTable, y: str, x: str) -> list[Panel]:
     """
     columns = {column.key: column for column in table.columns}
     if y not in columns:
-        remedy = "for curves, such as loss, report a sweep or one comparison"
-        raise ConfigError(f"found no result {y!r}; there are {', '.join(columns)}; {remedy}")
+        raise ConfigError(
+            f"found no result {y!r}; there are {', '.join(columns)}; `--plot` also takes curves, such as loss"
+        )
     if x not in table.keys:
         raise ConfigError(
             f"found no swept key {x!r}; there {'are' if table.keys else 'is none'} {', '.join(table.keys)}"

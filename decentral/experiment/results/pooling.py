@@ -27,7 +27,7 @@ class Point:
     Attributes:
         title: the values in words, or the folders.
         values: the value of each key in which the points differ.
-        comparison: with the runs of all seeds. Their folders are relative to those of the pooled comparisons.
+        comparison: with the runs of all seeds. Their folders are relative to that of the report.
         settings: all that the first run has recorded, by dotted key; empty if it has not.
     """
 

@@ -124,9 +124,7 @@ def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> No
     assert "…" not in verdict
 
 
-def test_a_sweep_draws_the_curves_of_each_point_over_the_seeds_of_its_cells(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_point_has_curves_over_the_seeds_of_its_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = []
     monkeypatch.setattr(joint_page, "choose_panels", lambda *_: ([], 0))
     monkeypatch.setattr(page, "draw_curves", lambda series, *_, **__: drawn.append(series[0].values) or Picture())
@@ -136,4 +134,7 @@ def test_a_sweep_draws_the_curves_of_each_point_over_the_seeds_of_its_cells(
     assert (folder / "report-files" / "figure-test_loss-round-2.pdf").exists()
     recorded = [read_evaluations(path)[-1].test_loss for path in folder.glob("cells/*/*/seed-*/metrics.jsonl")]
     assert len({*recorded}) == 4
+    assert {loss for values in drawn for loss in values["test_loss"][:, -1]} == {*recorded}
+    drawn.clear()
+    joint_page.write_joint_page(read_joint_report([*folder.glob("cells/*/")]), ["test_loss"])
     assert {loss for values in drawn for loss in values["test_loss"][:, -1]} == {*recorded}
