@@ -255,7 +255,7 @@ def list_caveats(comparison: Comparison, method: MethodResult, rivals: Sequence[
     return [
         *caveats,
         *(Caveat("one node", text) for text in _describe_one_node(method, comparison)),
-        *(Caveat("failed seeds", text) for text in lost if text),
+        *(Caveat("seeds without a result", text) for text in lost if text),
         *([Caveat("no DDP", "DDP was not run.")] if lacks_ddp else []),
     ]
 

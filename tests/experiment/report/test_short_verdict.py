@@ -57,7 +57,7 @@ def test_the_worst_cases_take_four_lines(changes: dict[str, Any], tmp_path: Path
     verdict = build_verdict(write_worst_case(tmp_path, nodes=2, rounds=200, **changes))
     lines = assert_fits(verdict)
     assert lines[-1] == "Nothing was tuned here. Only one side has momentum. The report has more caveats."
-    assert {"failed seeds", "momentum"} <= {caveat.topic for caveat in verdict.caveats}
+    assert {"seeds without a result", "momentum"} <= {caveat.topic for caveat in verdict.caveats}
 
 
 def test_an_ordinary_verdict_has_a_sentence_on_each_line(tmp_path: Path) -> None:
