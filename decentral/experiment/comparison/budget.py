@@ -56,8 +56,14 @@ class Budget:
         self._rounds: dict[str, int] = {}
         self._pilots = 0
 
-    def fit(self, prepared: PreparedRun) -> PreparedRun:
-        """Return the run with the length that spends the budget, if there is one. All ranks call this together."""
+    def fit(
+        self, prepared: PreparedRun, for_pilots: Callable[[PreparedRun], PreparedRun] = lambda run: run
+    ) -> PreparedRun:
+        """Return the run with the length that spends the budget, if there is one. All ranks call this together.
+
+        Args:
+            for_pilots: returns the same method's run at the seed at which its rounds are measured.
+        """
         experiment = prepared.experiment
         budget_s = experiment.budget_s
         if budget_s is None:
@@ -66,7 +72,7 @@ class Budget:
             return _end_by_clock(prepared, budget_s)
         key = f"{prepared.label} {prepared.method.algorithm!r}"
         if key not in self._rounds:
-            self._rounds[key] = self._count_rounds(prepared, budget_s)
+            self._rounds[key] = self._count_rounds(for_pilots(prepared), budget_s)
         rounds = self._rounds[key]
         evaluate_every_s = experiment.evaluate_every_s or budget_s / EVALUATIONS
         evaluate_every = max(1, round(rounds * evaluate_every_s / budget_s))

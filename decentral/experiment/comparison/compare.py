@@ -248,9 +248,15 @@ def _compare_methods(
     results: dict[str, list[SeedResult]] = {method.label: [] for method in methods}
     summary = recording if share == WHOLE else replace(recording, writes=False)
 
+    def prepare_first(run: PreparedRun) -> PreparedRun:
+        """Times can depend on the seed, but the rounds must not depend on where a share or a resume begins."""
+        seed = experiment.seeds[0]
+        return run if run.task.seed == seed else prepare_all(experiment, [run.method], seed, consensus_steps, data)[0]
+
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
         folder = recording.folder / name
-        fitted = fit_to_budget(budget.fit(prepared), folder, 0, finished.writes, finished.broadcast, recording.folder)
+        timed = budget.fit(prepared, prepare_first)
+        fitted = fit_to_budget(timed, folder, 0, finished.writes, finished.broadcast, recording.folder)
         finished.set_aside(name)
         runner = make_runner(recording.follow(fitted, name, is_tuned=prepared.label in chosen.results), folder)
         metrics = MetricsWriter(folder)

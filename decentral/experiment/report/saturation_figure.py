@@ -7,7 +7,7 @@ import matplotlib
 import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
-from matplotlib.ticker import FuncFormatter, NullLocator
+from matplotlib.ticker import FuncFormatter, LogLocator, NullLocator
 
 from decentral.experiment.report.figures import COLORS, style_axes
 from decentral.experiment.report.quantities import format_tick
@@ -49,6 +49,7 @@ def _draw_panel(axes: Axes, saturation: Saturation) -> None:
         axes.axvline(max(saturation.noise, 1), color=INK, linewidth=1, linestyle="--", label="estimated critical size")
     axes.set(xscale="log", yscale="log")
     axes.set_xticks(sizes)
+    axes.yaxis.set_major_locator(LogLocator(2))
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value, percent=False)))
         axis.set_minor_locator(NullLocator())

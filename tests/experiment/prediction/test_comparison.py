@@ -121,10 +121,10 @@ def test_without_a_clock_nothing_is_predicted(tmp_path: Path) -> None:
 
 
 def test_shares_of_the_seeds_make_up_the_whole_comparison(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With random step times, the rounds that fit into the budget depend on the seed of the pilots."""
     methods = {"algorithm": "dsgd", "compare": [], "baselines": [{"algorithm": "allreduce", "first_seeds": 2}]}
-    prepared(
-        tmp_path, DIGITS, methods | {"clock": {"gradient_s": 0.1}, "rounds": 2, "diagnostics": [], "seeds": [3, 4, 5]}
-    )
+    length = {"clock": {"gradient_s": 0.1, "varies": "exponential"}, "budget_s": 2.0, "rounds": 20, "seeds": [5, 4, 3]}
+    prepared(tmp_path, DIGITS, methods | length | {"evaluate_every_s": 2.0, "diagnostics": []})
     experiment = load_experiment(tmp_path / "experiment.yaml").experiment
     alone = compare_simulated(experiment, tmp_path / "alone", "a command", lambda *_: None)
     for first in (1, 0):
