@@ -15,6 +15,7 @@ from decentral.experiment.report import throughput_section
 from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
+from decentral.topology.drawing.picture import Picture
 from tests.cli.conftest import Command
 from tests.cli.paced_jobs import TRAIN, Jobs, jobs  # noqa: F401  a fixture
 from tests.experiment.report.sketches import repeat_seeds
@@ -43,8 +44,8 @@ PLAIN_GOSSIP = ("-s", "algorithm=dsgd", "-s", "topology=ring")
 @pytest.fixture
 def speedup(decentral: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Command:
     """`decentral speedup` on simulated nodes, whose report draws neither throughputs nor staleness."""
-    for figure in ("throughputs_svg", "staleness_svg"):
-        monkeypatch.setattr(throughput_section, figure, lambda *_, **__: "")
+    for figure in ("draw_throughputs", "draw_staleness"):
+        monkeypatch.setattr(throughput_section, figure, lambda *_: Picture())
     (tmp_path / "budget.yaml").write_text(BUDGET)
     return lambda *options: decentral("speedup", "budget.yaml", "--simulated", *options)
 

@@ -11,12 +11,11 @@ from typing import Any
 import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
 from decentral.experiment.report.figures import style_axes
 from decentral.experiment.report.quantities import format_tick, in_rate
-from decentral.topology.drawing.picture import INK, RC_PARAMS, render_svg
+from decentral.topology.drawing.picture import INK, RC_PARAMS, Picture
 from decentral.topology.stochastic_matrices import Floats
 
 MAX_STALENESS = 127  # last bin of a staleness histogram, which also counts everything older
@@ -49,16 +48,14 @@ class ThroughputSeries:
 
 
 @matplotlib.rc_context(RC_PARAMS)
-def throughputs_svg(series: Sequence[ThroughputSeries], *, clock: str, prefix: str, label: str) -> str:
+def draw_throughputs(series: Sequence[ThroughputSeries], clock: str) -> Picture:
     """Draw a row for each method with a dot for each node, node 0 highest, and a line at the median.
 
     Args:
         series: methods, each with the throughput of at least one node.
         clock: the words for the clock, such as `virtual time`.
-        prefix: starts every id in the figure; unique in the page.
-        label: text for screen readers.
     """
-    figure = Figure(figsize=(4.7, 0.9 + 0.44 * len(series)), layout="constrained")
+    figure = Picture(figsize=(4.7, 0.9 + 0.44 * len(series)), layout="constrained")
     throughputs = np.concatenate([method.throughputs[np.isfinite(method.throughputs)] for method in series])
     is_log = bool(throughputs.min() > 0 and throughputs.max() > FAR_APART * throughputs.min())
     axes = figure.add_subplot(xscale="log" if is_log else "linear", ylim=(len(series) - 0.45, -0.55))
@@ -72,21 +69,19 @@ def throughputs_svg(series: Sequence[ThroughputSeries], *, clock: str, prefix: s
     axes.set_xlabel(f"steps per second of each node\n({clock}{', log scale' if is_log else ''})", color=INK)
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value, percent=False)))
     axes.xaxis.set_minor_formatter(NullFormatter())
-    return render_svg(figure, prefix, label)
+    return figure
 
 
 @matplotlib.rc_context(RC_PARAMS)
-def staleness_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: str) -> str:
+def draw_staleness(series: Sequence[ThroughputSeries]) -> Picture:
     """Draw the share of uses by staleness on a log axis, which omits zeros, with one line per method.
 
     Args:
         series: methods, none of whose histograms is all zeros.
-        prefix: starts every id in the figure; unique in the page.
-        label: text for screen readers.
     """
     legend_columns = 2 if all(len(method.name) <= 26 for method in series) else 1
     legend_rows = ceil(len(series) / legend_columns)
-    figure = Figure(figsize=(4.7, 2.5 + 0.165 * legend_rows), layout="constrained")
+    figure = Picture(figsize=(4.7, 2.5 + 0.165 * legend_rows), layout="constrained")
     axes = figure.add_subplot(yscale="log")
     _fit_staleness_axes(axes, series)
     lines = []
@@ -101,7 +96,7 @@ def staleness_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: str
     axes.set_ylabel("fraction of values used, log scale", color=INK)
     names = [_shorten(method.name) for method in series]
     figure.legend(lines, names, loc="outside lower left", ncols=legend_columns, frameon=False, labelcolor=INK)
-    return render_svg(figure, prefix, label)
+    return figure
 
 
 def _draw_nodes(axes: Axes, series: ThroughputSeries, row: int) -> None:

@@ -4,7 +4,7 @@ A *use* is one occasion on which a node used a value from another node, and its 
 `page.py` builds the section, and `report.html.j2` shows it under the name `pace`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,16 +12,19 @@ from markupsafe import Markup
 
 from decentral.experiment.report import tables
 from decentral.experiment.report.figures import Series
+from decentral.experiment.report.outputs import RenderedFigures
 from decentral.experiment.report.quantities import format_name, format_value, in_percent, in_rate, to_printable
+from decentral.experiment.report.rendering import PlannedFigure, render_figures
 from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.throughput_figures import (
     MAX_STALENESS,
     ThroughputSeries,
-    staleness_svg,
-    throughputs_svg,
+    draw_staleness,
+    draw_throughputs,
 )
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult, SeedResult
+from decentral.topology.drawing.picture import Picture
 from decentral.topology.stochastic_matrices import Floats
 
 
@@ -44,11 +47,14 @@ class ThroughputSection:
     oldest: int = MAX_STALENESS
 
 
-def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -> ThroughputSection | None:
+def build_throughput_section(
+    comparison: Comparison, series: Sequence[Series], known: RenderedFigures | None
+) -> ThroughputSection | None:
     """Build the section; return None if no method is asynchronous.
 
     Args:
         series: the name, color and marker of each method, in the order of `tables.sort_methods`.
+        known: as in `render_figures`.
     """
     methods = tables.sort_methods(comparison)
     # `staleness_counts` holds no numbers. It is a text that names the unit, and only asynchronous methods have one.
@@ -59,10 +65,17 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
     timed = [method_series for method_series in all_series if np.isfinite(method_series.throughputs).any()]
     stale = [method_series for method_series in all_series if method_series.staleness_histogram.any()]
     clock = CLOCKS[comparison.clock]
-    paces = throughputs_svg(timed, clock=clock, prefix="paces", label=_describe_throughputs(timed)) if timed else ""
+
+    def render(name: str, label: str, draw: Callable[[], Picture]) -> str:
+        return render_figures([PlannedFigure(name, label, draw, is_large=False)], known)[0].svg
+
     return ThroughputSection(
-        paces=Markup(paces),
-        staleness=Markup(staleness_svg(stale, prefix="staleness", label=_describe_staleness(stale)) if stale else ""),
+        paces=Markup(
+            render("paces", _describe_throughputs(timed), lambda: draw_throughputs(timed, clock)) if timed else ""
+        ),
+        staleness=Markup(
+            render("staleness", _describe_staleness(stale), lambda: draw_staleness(stale)) if stale else ""
+        ),
         counts=_describe_staleness_unit(asynchronous),
         hubs=[format_name(method.name) for method in asynchronous if method.has_hub],
     )
