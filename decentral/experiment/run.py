@@ -392,9 +392,8 @@ def _train_and_evaluate(
         if driver.health.survives:
             evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
     wait = CpuWait()
-    if world is not None:
-        evaluate = wait.pause()(evaluate)
-        wait.start()
+    if world is not None:  # from the first evaluation on: before it, all ranks may import or compile at once
+        evaluate = wait.pause(then_start=True)(evaluate)
     models = _train(prepared, hosted, evaluate, policy, world, tree)
     wait.stop()
     trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})

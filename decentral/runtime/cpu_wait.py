@@ -40,14 +40,14 @@ class CpuWait:
             self._waited_s += elapsed_s * estimate_cpu_wait(os.getloadavg()[0], count_cores())
 
     @contextmanager
-    def pause(self) -> Iterator[None]:
-        """Stop the stopwatch within the context."""
-        was_running = self._began is not None
+    def pause(self, *, then_start: bool = False) -> Iterator[None]:
+        """Stop the stopwatch within the context. Afterwards it runs if it did before, or with `then_start`."""
+        runs_again = then_start or self._began is not None
         self.stop()
         try:
             yield
         finally:
-            if was_running:
+            if runs_again:
                 self.start()
 
     @property

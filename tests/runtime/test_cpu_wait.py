@@ -18,9 +18,9 @@ def test_the_share_is_that_of_the_worst_thread_outside_pauses(monkeypatch: pytes
     monkeypatch.setattr(cpu_wait, "perf_counter", lambda: next(clocks))
     monkeypatch.setattr(cpu_wait, "read_training_times", lambda: TrainingTimes(0.0, next(waits), 0.0))
     wait = CpuWait()
-    wait.start()
-    with wait.pause():
-        pass
+    for then_start in (False, True, False):  # only the second pause starts it
+        with wait.pause(then_start=then_start):
+            pass
     wait.stop()
     assert wait.share == (1 + 2) / (4 + 6)
 
