@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 run: $(VENV)/compiled
 	@echo "Six nodes train on two sites, joined by one emulated link that takes 60 steps"
 	@echo "to send the model. Each of nine methods trains for 8.8 s on real processes,"
-	@echo "and then at up to 12 seeds in virtual time. The second table compares the two."
+	@echo "and then at up to nine seeds in virtual time. The second table compares the two."
 	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled

@@ -1,6 +1,6 @@
 # The five families and all-reduce on two sites, joined by one slow link. `make run` runs this.
 #   decentral speedup two_sites
-#   decentral speedup two_sites -s real_seeds=12
+#   decentral speedup two_sites -s real_seeds=9
 # Sending the model in float32 over that link takes 60 steps, as it does for a billion parameters at 1 Gbit/s with
 # steps of 0.5 s. Every method is tuned in simulated trials at two other seeds. To tune on another network:
 #   decentral speedup two_sites --simulated --tune -s 'tune={trials: 16, only: {tree-allreduce 16 bits: [lr]}}'
@@ -10,7 +10,7 @@ rounds: 110                                   # the steps that fit into it witho
 least_gradient_s: 0.08                        # a step takes at least this long, so that six nodes need only one core
 evaluate_every_s: 2.2
 batch_size: 2
-seeds: [0, 1, 2, 3, 4, 5, 8, 9, 10, 11, 12, 13]     # 6 and 7 were for tuning; methods far behind run only six
+seeds: [0, 1, 2, 3, 4, 5, 8, 9, 10]           # with fewer, one close seed decides; 6 and 7 were for tuning
 real_seeds: 1                                 # all seeds run in virtual time, and the first also on real processes
 metric: loss
 limit: true                                   # also simulate all-reduce over a network that costs no time
