@@ -29,9 +29,13 @@ MOST_WRAPS = 3
 """A model survives a search for garbage if a thread happens to be reading its progress."""
 
 
+def list_sockets() -> list[Any]:
+    return [each for each in psutil.net_connections() if each.pid == os.getpid()]
+
+
 def list_files() -> list[str]:
     """Name the open files, except calls at the port of torch's default group, which any program here can make."""
-    sockets = {str(each.fd): each for each in psutil.Process().net_connections()}
+    sockets = {str(each.fd): each for each in list_sockets()}
     calls = {number for number, each in sockets.items() if each.laddr in ports_of_torch}
     numbers = set(os.listdir("/proc/self/fd")) - calls
     return [str(sockets.get(number) or os.path.realpath(f"/proc/self/fd/{number}")) for number in numbers]
@@ -130,7 +134,7 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore")
     small_vectors.SMALL_BYTES = 0  # so that the weights move in shared memory, as those of real models do
     decentral.init(transport, timeout_s=120)
-    ports_of_torch = {each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN}
+    ports_of_torch = {each.laddr for each in list_sockets() if each.status == psutil.CONN_LISTEN}
     torch.optim.SGD([torch.zeros(1)]).step()  # the first optimizer imports modules, whose frames stay alive
     gc.collect()
     gc.freeze()  # so that the searches for tensors are short
