@@ -25,6 +25,7 @@ def test_a_whole_model_gives_its_outputs(release: str) -> None:
         torch.testing.assert_close(model(inputs), outputs)
 
 
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="an older torch lacks classes of the saved DDP")
 def test_a_whole_ddp_has_the_errors_of_its_hook() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

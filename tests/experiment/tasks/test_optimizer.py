@@ -37,7 +37,10 @@ def list_rates(**settings: object) -> list[float]:
     return [build_local_optimizer(method, experiment).options["lr"] for method in resolve_methods(experiment)]
 
 
-@for_each(name=[name for name, path in SHORT_OPTIMIZERS.items() if name != "sgd" and "Lookahead" not in path])
+LEFT_OUT = {"sgd"} if hasattr(torch.optim, "Muon") else {"sgd", "muon"}
+
+
+@for_each(name=[name for name, path in SHORT_OPTIMIZERS.items() if name not in LEFT_OUT and "Lookahead" not in path])
 def test_an_optimizer_without_lr_has_its_own_default(name: str) -> None:
     """At lr 0.1, a hundred times its own default, AdamW would learn nothing."""
     own = resolve_name(SHORT_OPTIMIZERS[name])([torch.nn.Parameter(torch.eye(2))]).param_groups[0]["lr"]

@@ -204,9 +204,10 @@ if __name__ == "__main__":
         compare_with_the_bare_hook(nx.path_graph(2), sys.argv[2])
         compare_shards_with_ddp()
         agree_on_a_choice(lambda: fully_shard(build(), mesh=decentral.node_mesh()))
-        accumulate_without_no_sync(fully_shard(build(), mesh=decentral.node_mesh()))
         finish_after_unequal_steps(fully_shard(build(), mesh=decentral.node_mesh()))
-        divide_microbatches(fully_shard(build(), mesh=decentral.node_mesh()), 8)
+        if torch.__version__ >= "2.9":  # before, FSDP2 itself sums over gloo in place of averaging
+            accumulate_without_no_sync(fully_shard(build(), mesh=decentral.node_mesh()))
+            divide_microbatches(fully_shard(build(), mesh=decentral.node_mesh()), 8)
     else:
         decentral.init(sys.argv[1])
         for count in (3, 9):

@@ -63,6 +63,7 @@ def test_an_experiment_takes_its_own_gpu(tmp_path: Path, monkeypatch: pytest.Mon
     experiment = prepared(tmp_path, "dsgd").experiment
     selected: list[int] = []
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)  # whose stream needs a real GPU
     monkeypatch.setattr(torch.accelerator, "set_device_index", selected.append)
     monkeypatch.setattr(World, "join", lambda *_, **__: replace(World.single_rank(experiment.transport), rank=3))
     monkeypatch.setattr(World, "meet", lambda _, __, own: {0: ["another host"], 1: own, 2: own, 3: own})
