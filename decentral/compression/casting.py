@@ -63,6 +63,8 @@ class Cast(InPlaceCompressor):
         for part, scratch in split_range(source.x, self.space.size):
             rounded = cut(numbers, part)
             values = source.load_part(part, rounded if self.is_exact else scratch)
+            if values.dtype == torch.float64 and not self.is_exact:
+                values = values.float()  # only some versions of torch round twice like this, and the bits would differ
             if values is not rounded:
                 rounded.copy_(values)
             if source.sink is not None:

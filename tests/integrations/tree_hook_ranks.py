@@ -110,6 +110,8 @@ def run_cases(cases: dict[str, Case]) -> None:
         gc.freeze()  # or later collections, and each state's search for its DDP, would visit all that was imported
         if dist.is_initialized():
             dist.destroy_process_group()
+    if "triton" in sys.modules:  # at the exit, it would report its frozen objects as leaks
+        gc.unfreeze()
 
 
 class Prescribed(nn.Module):

@@ -18,6 +18,7 @@ from decentral.experiment.results.earlier_defaults import keep_comparison_defaul
 from decentral.experiment.results.run_folder import format_start
 
 RELEASED = Path(__file__).parents[2] / "released" / "85a04de2"
+OTHER_VERSION = "ignore:(torch|numpy) .* in the checkpoint"
 COMPARISON = """
 {nodes: 2, rounds: 2, data: digits, model: linear, diagnostics: [], clock: {gradient_s: 0.01}, topology: complete,
  algorithm: streaming, compare: [{algorithm: {name: streaming, outer_momentum: 0.5}}], baselines: [], sweep: %s}
@@ -40,6 +41,7 @@ def remove_key(path: Path, key: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+@pytest.mark.filterwarnings(OTHER_VERSION)
 def test_a_released_run_keeps_its_outer_momentum_through_further_resumes(tmp_path: Path) -> None:
     run, file = Path(shutil.copytree(RELEASED / "run-streams", tmp_path / "run")), str(RELEASED / "streams.yaml")
     with pytest.raises(ConfigError, match='; the checkpoint has "auto"'):
@@ -111,6 +113,7 @@ def test_a_digest_describes_earlier_defaults_as_the_release_did() -> None:
     assert len(set(texts)) == len(sections)
 
 
+@pytest.mark.filterwarnings(OTHER_VERSION)
 def test_a_released_run_of_qg_dadam_keeps_the_papers_variant(tmp_path: Path) -> None:
     released = RELEASED.parent / "4489214"
     run = Path(shutil.copytree(released / "run-qg-dadam", tmp_path / "run"))

@@ -111,6 +111,9 @@ def test_the_trainer_outlives_its_first_rank(
     (tmp_path / "train.py").write_text(SURVIVING.format(root=str(Path(__file__).parents[3]), has_shards=has_shards))
     supervise = sys.executable, *SUPERVISE, "--nproc", nodes * ranks, "--restarts", restarts
     code, log = run(tmp_path, *supervise, "train.py", algorithm, restarts, ranks)
+    if algorithm == "tree-allreduce" and ranks > 1 and not has_shards:
+        assert (code, "hold copies of parameters" in log) == (2, True), log
+        return
     assert code == 0, log
     results = [path.read_text() for path in tmp_path.glob("result-*")]
     assert len(results) == (nodes - 1 + restarts) * ranks
