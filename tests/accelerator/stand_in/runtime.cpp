@@ -347,6 +347,7 @@ unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void*) { return fail(cu
 // The driver
 
 CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
+CUresult cuDriverGetVersion(int* version) { return *version = CUDART_VERSION, CUDA_SUCCESS; }
 CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode*) { return CUDA_SUCCESS; }
 CUresult cuCtxGetCurrent(CUcontext* context) { return CUresult(answer(context, reinterpret_cast<CUcontext>(has_context))); }
 
