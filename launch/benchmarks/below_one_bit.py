@@ -11,6 +11,7 @@ import json
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,8 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 import decentral
 from decentral.experiment.benchmarks.large_model import LayerSleep
 from decentral.primitives.warm_up import load_tree_loops
-from decentral.runtime.trees.meter import WARM_UP_STEPS
-from launch.benchmarks.hook_steps import build_powersgd, time_slowest_step_s
+from launch.benchmarks.hook_steps import build_powersgd, take_step, time_slowest_steps_s
 from launch.benchmarks.recipe_models import WideGPT
 
 TIMED_STEPS = 3
@@ -70,7 +70,8 @@ def time_step_s(options: Namespace, state: Any, hook: Callable[..., Any], *, is_
         return model()
 
     optimizer = torch.optim.SGD(model.parameters(), 1e-3)
-    return time_slowest_step_s(accumulate, optimizer, WARM_UP_STEPS, TIMED_STEPS) / options.every
+    (step_s,) = time_slowest_steps_s([partial(take_step, accumulate, optimizer)], TIMED_STEPS)
+    return step_s / options.every
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""Times the steps of a DDP model whose hook may probe its links, and builds the hook of torch's PowerSGD."""
+"""Times the steps of DDP models whose hooks may probe their links, and builds the hook of torch's PowerSGD."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import median
 from time import perf_counter
 from typing import Any
@@ -15,19 +15,25 @@ from decentral.runtime.ddp.ddp_communication import take_turns
 from decentral.runtime.trees.meter import FIRST_REVIEW, WARM_UP_STEPS
 
 
-def time_slowest_step_s(compute_loss: Callable[[], Tensor], optimizer: Optimizer, untimed: int, timed: int) -> float:
-    """Return the median step of the slowest rank. The hook's own review is left out."""
-    steps_s = []
-    for step in range(1, untimed + timed + 1):
-        began_s = perf_counter()
-        compute_loss().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if step > untimed and step != FIRST_REVIEW:
-            steps_s.append(perf_counter() - began_s)
-    slowest = torch.tensor(median(steps_s))
-    dist.all_reduce(slowest, dist.ReduceOp.MAX)
-    return float(slowest)
+def take_step(compute_loss: Callable[[], Tensor], optimizer: Optimizer) -> float:
+    """Take a step, and return its seconds."""
+    began_s = perf_counter()
+    compute_loss().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    return perf_counter() - began_s
+
+
+def time_slowest_steps_s(steps: Sequence[Callable[[], float]], timed: int) -> list[float]:
+    """Return the median of each kind of step at its slowest rank. The warm-up and the hook's review are left out.
+
+    The kinds take turns, since the speed of a shared machine drifts by more than they differ.
+    """
+    rounds_s = [[step() for step in steps] for _ in range(WARM_UP_STEPS + timed)]
+    del rounds_s[FIRST_REVIEW - 1 : FIRST_REVIEW]
+    slowest_s = torch.tensor([*map(median, zip(*rounds_s[WARM_UP_STEPS:], strict=True))])
+    dist.all_reduce(slowest_s, dist.ReduceOp.MAX)
+    return slowest_s.tolist()
 
 
 def build_powersgd(rank: int, first_hook: Any = powerSGD_hook) -> tuple[PowerSGDState, Callable[..., Any]]:
