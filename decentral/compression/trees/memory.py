@@ -148,7 +148,7 @@ class TreeMemory:
 
 def _check_size(error: Tensor, matrix: Matrix) -> None:
     rank = _find_kept_rank(matrix, len(error))
-    if len(error) != matrix.size and not (0 < rank < min(matrix) and len(error) == sum(list_kept_sizes(matrix, rank))):
+    if len(error) != matrix.size and not (0 < rank <= min(matrix) and len(error) == sum(list_kept_sizes(matrix, rank))):
         raise ConfigError(
             f"found a saved error of {len(error)} elements for a parameter of {matrix.size}; load the state with the "
             "model and the ranks_per_node that saved it"

@@ -212,6 +212,17 @@ def test_matrices_of_one_shape_give_the_same_in_a_batch(monkeypatch: pytest.Monk
         assert measure_error(batched.average(gradients), single.average(gradients)) < 0.05
 
 
+@pytest.mark.parametrize("matrix", [Matrix(768, 1), Matrix(768, 2), Matrix(9, 300), MATRIX], ids=str)
+def test_errors_follow_their_parameters_into_other_batches_and_to_other_bits(matrix: Matrix) -> None:
+    """DDP's second step has other buckets, and `auto` may change the bits. A long vector has the full rank of 1."""
+    rank = choose_rank(matrix, 0.5)
+    memory = TreeMemory()
+    kept = memory.join_errors([0, 1], [matrix] * 2, CPU, rank).normal_().view(2, -1).clone()
+    assert kept.shape[1] > matrix.size
+    assert torch.equal(memory.join_errors([1, 0], [matrix] * 2, CPU, rank).view(2, -1), kept.flip(0))
+    assert torch.equal(memory.join_errors([0, 1], [matrix] * 2, CPU).view(2, -1), kept[:, : matrix.size])
+
+
 @pytest.mark.parametrize("bits", [0.1, 0.25, 0.5, 0.999])
 @pytest.mark.parametrize("width", [256, 300, 1024])
 def test_a_step_sends_about_the_bits_asked_for(bits: float, width: int) -> None:
