@@ -41,6 +41,8 @@ pytestmark = [
 ]
 
 SIZES = [1, 4096, SIZE]  # a tile has 4096
+ROUNDED_BY_DEVICE = {"sketch", "low-rank", "low-rank 4"}
+"""A GPU divides and multiplies matrices with other rounding. Each message still decodes to the same bits everywhere."""
 
 
 @contextmanager
@@ -65,7 +67,13 @@ def test_a_gpu_and_main_memory_say_the_same(name: str, size: int) -> None:
     x, h = drawn_exactly(size), drawn_exactly(size, seed=1)
     h[: size // 4] = x[: size // 4]  # zeros are sent too
     h[size // 4 : size // 3] = 0.0  # and so is -0
-    compared(made(name, size), x, h)
+    compressor = made(name, size)
+    if PLACE == "cpu" or name not in ROUNDED_BY_DEVICE:
+        compared(compressor, x, h)
+        return
+    message, _, _, _, _, decoded, _, _ = list_results(compressor, x.to(PLACE), h.to(PLACE))
+    assert same_bits(decoded.cpu(), compressor.decode(message.cpu(), torch.empty(size), KEY))
+    torch.testing.assert_close(decoded.cpu(), list_results(compressor, x, h)[5], rtol=1e-4, atol=1e-4)
 
 
 @for_each(name=["int8", "int8 to the nearest, blocks of 100", "qsgd 4"])

@@ -96,7 +96,7 @@ def list_measurements() -> Iterator[tuple[Any, ...]]:
 def list_encodings() -> Iterator[tuple[Any, ...]]:
     for gradient, operands, table in list_buckets():
         yield gradient, operands, table, 1, len(table.pieces)
-    yield gradient, operands, table, 1, 1
+    yield *next(list_buckets()), 1, 1
 
 
 def list_decodings() -> Iterator[tuple[Any, ...]]:
