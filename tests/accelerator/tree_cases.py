@@ -125,7 +125,7 @@ def check_loads_masks_and_accumulation(state: Any, dtype: torch.dtype = torch.fl
 def check_factors(state: Any, dtype: torch.dtype = torch.float32) -> None:
     """Assert that each of a batch of equal matrices gets the mean of its own gradients, which have rank 1."""
     torch.manual_seed(0)
-    shapes = ((64, 80), (80, 1), (64, 80), (80, 64), (64, 80))
+    shapes = ((64, 80), (80, 1), (64, 80), (80, 64), (64, 80), (80, 1))
     means = [torch.outer(*map(torch.randn, shape)).to("cuda", dtype) for shape in shapes]
     model = DistributedDataParallel(Prescribed(means))
     model.register_comm_hook(state, hook_without_waits)
