@@ -1,85 +1,100 @@
-"""Trains the recipe `wide` as a DDP script on real ranks, by the clock: with the hook, or with torch's PowerSGD.
+"""Trains a recipe as a DDP script on real ranks, by the clock: with the hook, and with torch's PowerSGD.
 
-    sudo python launch/netlab run --hosts 4 --rate 3mbit -- python -m launch.benchmarks.hook_training --bits 0.25
+    torchrun --standalone --nproc-per-node 8 -m launch.benchmarks.hook_training wide --bits 0.9 0.25 --ranks 3
 
-It prints the test loss, the seconds of the training, and those of a step with a hook that sends nothing. The clock
-starts after two steps, in which PowerSGD sends float32.
+It prints a step's seconds with a hook that sends nothing, and each run's test loss and seconds. The clock starts after
+two steps, in which PowerSGD sends float32. Sample efficiencies are against the simulated DDP runs of `recipes`, which
+have the same initial models, and on the recipe's number of ranks the same batches.
 """
 
 import json
-import sys
+import warnings
 from argparse import ArgumentParser
 from collections.abc import Callable
-from math import cos, pi
+from dataclasses import replace
+from functools import partial
+from math import nan
+from statistics import mean
 from time import perf_counter
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 import decentral
+from decentral.errors import Notice
+from decentral.experiment.tasks.scoring import score
 from decentral.runtime.trees.meter import WARM_UP_STEPS
 from launch.benchmarks.below_one_bit import build_ddp
 from launch.benchmarks.hook_steps import build_powersgd
-from launch.benchmarks.recipe_data import Samples, load_pieces
-from launch.benchmarks.recipe_models import WideGPT
-from launch.benchmarks.recipe_tasks import WIDE_RECIPES
+from launch.benchmarks.recipe_runs import prepare_recipe
+from launch.benchmarks.recipe_tasks import WIDE_RECIPES, Recipe
+from launch.benchmarks.recipes import KEPT, Study
 
-RECIPE = WIDE_RECIPES["wide"]
-PLAIN_STEPS = 22
-
-
-def schedule_lr(step: int) -> float:
-    """Return the recipe's factor on the learning rate."""
-    warm_up = RECIPE.steps // 10
-    return (step + 1) / warm_up if step < warm_up else 0.55 + 0.45 * cos(pi * (step - warm_up) / (9 * warm_up))
+PLAIN_STEPS = 20
 
 
-def compute_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-    return nn.functional.cross_entropy(model(inputs).flatten(0, 1), targets.flatten())
-
-
-def train(data: Samples, steps: int, state: Any, hook: Callable[..., Any]) -> tuple[nn.Module, float]:
-    """Return the trained model, and the seconds of the timed steps."""
-    torch.manual_seed(0)
-    module = WideGPT(RECIPE.settings["model"]["width"])
-    model = build_ddp(module, state, hook, is_whole=False)
-    settings = {key: value for key, value in RECIPE.optimizer.items() if key != "name"}
-    optimizer = torch.optim.AdamW(model.parameters(), **settings, fused=True)
-    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, schedule_lr)
-    batches = torch.arange(steps * RECIPE.batch).view(steps, dist.get_world_size(), -1)[:, dist.get_rank()]
-    for step, batch in enumerate(batches):
+def train(recipe: Recipe, seed: int, device: str, state: Any, hook: Callable[..., Any]) -> tuple[float, float]:
+    """Return the test loss, which only rank 0 computes, and the seconds of the timed steps."""
+    settings = replace(recipe, nodes=dist.get_world_size()).build_experiment(seed)
+    prepared = prepare_recipe(recipe, settings | {"algorithm": "allreduce", "device": device})
+    task = prepared.task
+    factory = prepared.algorithm.local
+    model = build_ddp(task.build_module(), state, hook, is_whole=False)
+    optimizer = factory.constructor(model.parameters(), **factory.options, fused=True)
+    batches = task.build_batches(dist.get_rank())
+    for step in range(recipe.steps):
         if step == WARM_UP_STEPS:
             began_s = perf_counter()
-        compute_loss(model, data.train_inputs[batch], data.train_targets[batch]).backward()
-        nn.utils.clip_grad_norm_(model.parameters(), RECIPE.settings["max_grad_norm"])
+        inputs, targets = batches.next()
+        task.data.loss(model(inputs), targets).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), task.max_grad_norm)
+        factory.begin_round(optimizer, step)
         optimizer.step()
-        scheduler.step()
         optimizer.zero_grad()
     dist.barrier()
-    return module, perf_counter() - began_s
+    seconds = perf_counter() - began_s
+    loss = score(model.module.cpu(), task.data, pass_size=task.pass_size).loss if dist.get_rank() == 0 else nan
+    return loss, seconds
+
+
+def build_tree_hook(bits: float) -> tuple[decentral.TreeState, Callable[..., Any]]:
+    return decentral.TreeState(bits=bits), decentral.tree_hook
+
+
+def say(line: str) -> None:
+    if dist.get_rank() == 0:
+        print(line, flush=True)
 
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
-    method = parser.add_mutually_exclusive_group(required=True)
-    method.add_argument("--bits", type=json.loads)
-    method.add_argument("--rank", type=int, help="of PowerSGD")
+    parser.add_argument("task", choices=WIDE_RECIPES)
+    parser.add_argument("--bits", type=json.loads, nargs="*", default=[])
+    parser.add_argument("--ranks", type=int, nargs="*", default=[], help="of PowerSGD")
+    parser.add_argument("--seeds", type=int, help="number of seeds (default: the task's)")
+    parser.add_argument("--device", default="cpu", help="on which the ranks train, such as cuda:0")
     options = parser.parse_args()
-    data = load_pieces()
+    recipe = WIDE_RECIPES[options.task]
+    seeds = options.seeds or recipe.seeds
+    study = Study(recipe, KEPT, device=options.device)
+    hooks = {f"{bits:g} bits": partial(build_tree_hook, bits) for bits in options.bits}
+    hooks |= {f"PowerSGD, rank {rank}": partial(build_powersgd, rank) for rank in options.ranks}
+    warnings.simplefilter("ignore", Notice)
+    torch.set_flush_denormal(True)
     dist.init_process_group("gloo")
-    _, plain_s = train(data, PLAIN_STEPS, None, noop_hook)
-    if options.rank:
-        module, seconds = train(data, RECIPE.steps, *build_powersgd(options.rank))
-    else:
-        module, seconds = train(data, RECIPE.steps, decentral.TreeState(bits=options.bits), decentral.tree_hook)
-    if dist.get_rank() == 0:
-        with torch.no_grad():
-            loss = float(compute_loss(module, data.test_inputs, data.test_targets))
-        row = {"loss": loss, "seconds": seconds, "plain step": plain_s / (PLAIN_STEPS - WARM_UP_STEPS)}
-        sys.stdout.write(json.dumps({name: round(value, 3) for name, value in row.items()}) + "\n")
+    _, plain_s = train(replace(recipe, steps=WARM_UP_STEPS + PLAIN_STEPS), 0, options.device, None, noop_hook)
+    say(f"a step without communication: {plain_s / PLAIN_STEPS:.3f} s")
+    for name, build_hook in hooks.items():
+        losses = []
+        for seed in range(seeds):
+            loss, seconds = train(recipe, seed, options.device, *build_hook())
+            losses.append(loss)
+            say(f"{name}, seed {seed}: loss {loss:.3f} in {seconds:.0f} s")
+        if dist.get_rank() == 0:
+            say(f"{name}: sample efficiency {study.compare_with_ddp(mean(losses), seeds)}")
     dist.destroy_process_group()
 
 

@@ -136,7 +136,7 @@ def _load_data(experiment: Experiment) -> Data:
     return _LOADED_DATA[key]
 
 
-def _prepare(recipe: Recipe, settings: Settings) -> PreparedRun:
+def prepare_recipe(recipe: Recipe, settings: Settings) -> PreparedRun:
     experiment = load(settings).experiment
     prepared = prepare_main_method(experiment, data=_load_data(experiment))
     if recipe.is_bf16:
@@ -155,7 +155,7 @@ def _share_optimizer(prepared: PreparedRun) -> PreparedRun:
 
 def _prepare_linear_method(recipe: Recipe, settings: Settings) -> PreparedRun:
     """Prepare a method that is linear in the gradients, on one node with the minibatches of all if that is the same."""
-    distributed = _prepare(recipe, settings)
+    distributed = prepare_recipe(recipe, settings)
     # Each node draws its own dropout masks, and rounds its own gradient to bf16.
     if recipe.has_dropout or recipe.is_bf16:
         return distributed
@@ -164,7 +164,7 @@ def _prepare_linear_method(recipe: Recipe, settings: Settings) -> PreparedRun:
     model = task.initial_model
     if recipe.has_batch_norm:
         parted = settings | {"model": {"name": settings["model"], "parts": recipe.nodes}}
-        model = _prepare(recipe, parted).task.initial_model
+        model = prepare_recipe(recipe, parted).task.initial_model
     one_node = {"shards": (torch.cat(task.shards),), "batch_sizes": (recipe.batch,), "initial_model": model}
     pooled = PooledTask(**_read_fields(task) | one_node, distributed=task)
     return replace(distributed, experiment=experiment.model_copy(update={"nodes": 1}), task=pooled)
@@ -223,12 +223,12 @@ def train_powersgd(
 def train_trees(recipe: Recipe, settings: Settings, bits: float) -> Settings:
     """Return the `loss` of `tree-allreduce` on the recipe's graph."""
     method = {"algorithm": {"name": "tree-allreduce", "bits": bits}}
-    return {"loss": _train(_share_optimizer(_prepare(recipe, settings | method)))}
+    return {"loss": _train(_share_optimizer(prepare_recipe(recipe, settings | method)))}
 
 
 def _build_clock(recipe: Recipe, settings: Settings, ratio: float) -> Settings:
     """Return a clock with steps of a second, and uplinks at a communication ratio."""
-    model_bits = 32 * _prepare(recipe, settings | {"algorithm": "allreduce"}).task.parameter_count
+    model_bits = 32 * prepare_recipe(recipe, settings | {"algorithm": "allreduce"}).task.parameter_count
     return {"gradient_s": 1, "latency_s": 0, "rate_bit_s": None, "rates": [model_bits / ratio] * settings["nodes"]}
 
 
@@ -238,7 +238,7 @@ def train_asynchronously(recipe: Recipe, settings: Settings, ratio: float, metho
     method = method | {"optimizer": settings["optimizer"] | method.get("optimizer", {})}
     length = dict.fromkeys(["duration_s", "evaluate_every_s"], settings["rounds"])
     clock = _build_clock(recipe, settings, ratio)
-    return {"loss": _train(_prepare(recipe, settings | method | length | {"clock": clock}))}
+    return {"loss": _train(prepare_recipe(recipe, settings | method | length | {"clock": clock}))}
 
 
 def train_streaming(
@@ -259,7 +259,7 @@ def train_streaming(
         "clock": _build_clock(recipe, settings, transfer_steps),
     }
     rows: list[Evaluation] = []
-    loss = _train(_prepare(recipe, settings | method), rows)
+    loss = _train(prepare_recipe(recipe, settings | method), rows)
     if schedule != "auto":
         return {"loss": loss, "schedule": schedule}
     return {"loss": loss, "schedule": read_choice(rows[-1]) if loss < inf else None}

@@ -52,6 +52,7 @@ METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
 }
 COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "streaming-2-bit", "powersgd")
 FACTOR_COLUMNS = ("0.5-bit", "powersgd-0.5-bit")
+KEPT = Path("docs/results/recipes.jsonl")
 LENGTH_STEP = 1.4
 """The factor between the lengths of DDP's runs."""
 MOST_LENGTHS = 3
@@ -119,12 +120,13 @@ class Study:
         except NotRunError:
             return "not run"
 
+    def compare_with_ddp(self, loss: float, seeds: int) -> str:
+        """Return the sample efficiency of a mean loss over the first seeds."""
+        return describe_share(loss, partial(self.find_loss, "ddp", seeds), self.recipe.steps)
+
     def describe_efficiency(self, method: str, seeds: int) -> str:
-        """Return a method's sample efficiency, against DDP at the same seeds."""
         try:
-            share = describe_share(
-                self.find_loss(method, seeds), partial(self.find_loss, "ddp", seeds), self.recipe.steps
-            )
+            share = self.compare_with_ddp(self.find_loss(method, seeds), seeds)
         except NotRunError:
             return "not run"
         rank = self.run(method, 0).get("rank")
@@ -150,9 +152,7 @@ def main() -> None:
     parser.add_argument("tasks", nargs="*", default=[*RECIPES], help=", ".join(ALL_RECIPES))
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=COLUMNS, help="one column per method")
     parser.add_argument("--seeds", type=int, help="number of seeds (default: the task's for 4-bit, otherwise 1)")
-    parser.add_argument(
-        "--kept", type=Path, default=Path("docs/results/recipes.jsonl"), help="stored runs; a new file reruns all"
-    )
+    parser.add_argument("--kept", type=Path, default=KEPT, help="stored runs; a new file reruns all")
     parser.add_argument("--lr-factor", type=float, default=1.0, help="multiplies the learning rate of all methods")
     parser.add_argument("--only-kept", action="store_true", help="print the stored results without training")
     parser.add_argument("--device", default="cpu", help="on which the nodes train, such as cuda")

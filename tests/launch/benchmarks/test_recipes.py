@@ -5,12 +5,15 @@ from math import inf, log
 from pathlib import Path
 
 import pytest
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 from decentral.experiment.api.settings import load
 from decentral.experiment.preparation.prepared_run import prepare_main_method
 from decentral.experiment.run import simulate
 from decentral.experiment.tasks.scoring import score
 from decentral.interface.peer import Block
+from launch.benchmarks import hook_training
 from launch.benchmarks.recipe_runs import choose_rank, train_ddp
 from launch.benchmarks.recipe_tasks import ALL_RECIPES, RECIPES, Recipe
 from launch.benchmarks.recipes import FACTOR_COLUMNS, METHODS, Study, describe_share, format_row
@@ -59,6 +62,17 @@ def test_the_shortcuts_give_the_loss_of_separate_nodes(is_pooled: bool) -> None:
     prepared = prepare_main_method(load(settings | {"algorithm": "allreduce"}).experiment)
     expected = score(simulate(prepared, lambda _: None)[0], prepared.task.data).loss
     assert train_ddp(replace(RECIPE, has_dropout=not is_pooled), settings)["loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_the_ddp_script_ends_at_the_loss_of_the_simulation() -> None:
+    recipe = replace(RECIPE, settings=DIGITS | {"max_grad_norm": 0.2, "partition": "iid"}, nodes=1)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        loss, _ = hook_training.train(recipe, 1, "cpu", None, noop_hook)
+    finally:
+        dist.destroy_process_group()
+    simulated = train_ddp(recipe, recipe.build_experiment(seed=1))["loss"]
+    assert loss == pytest.approx(simulated, rel=1e-5)
 
 
 def test_clipping_applies_to_the_mean_gradient_as_under_ddp() -> None:
