@@ -1,6 +1,5 @@
 """The quick cases of the Trainer on nodes of one rank and of two, as two jobs that share the imports."""
 
-import multiprocessing
 import warnings
 
 from decentral.errors import Notice
@@ -11,10 +10,5 @@ from tests.integrations.trainers.transformers_cases import QUICK
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore", Notice)
-    # In a child, so that the second job's ranks are not forked beside what the first launcher has left running.
-    cases = (*QUICK, *habit_cases.QUICK, *lone_training.CASES)
-    first_job = multiprocessing.get_context("fork").Process(target=run_cases, args=[cases])
-    first_job.start()
-    first_job.join()
-    assert first_job.exitcode == 0
+    run_cases((*QUICK, *habit_cases.QUICK, *lone_training.CASES))
     run_cases([trainer_resumes_exactly_with_copies_or_shards], ranks_per_node=2)

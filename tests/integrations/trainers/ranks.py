@@ -1,6 +1,7 @@
 """Runs the cases of a module on two nodes, in one job that is forked after the imports, which take longer than they."""
 
 import gc
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -55,7 +56,11 @@ def fork_ranks(count: int, work: Callable[..., None], *arguments: object) -> Non
     gc.freeze()  # accelerate collects the garbage whenever a training begins
     rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
     config = LaunchConfig(1, 1, nproc_per_node=count, max_restarts=0, start_method="fork", **rendezvous)
-    elastic_launch(config, work)(*arguments)
+    # In a child, so that a later job's ranks are not forked beside the threads that this launcher leaves running.
+    launcher = multiprocessing.get_context("fork").Process(target=elastic_launch(config, work), args=arguments)
+    launcher.start()
+    launcher.join()
+    assert launcher.exitcode == 0
 
 
 def run_cases(cases: Iterable[Callable[[], None]], ranks_per_node: int = 1) -> None:
