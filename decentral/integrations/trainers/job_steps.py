@@ -194,6 +194,8 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         self._logged_own_steps = self._own_steps
         if logs.pop("loss", None) is not None and steps:
             logs["loss"] = loss_sum / steps
+        if not steps:  # as just after rejoining; a norm of 0 would look like a dead gradient
+            logs.pop("grad_norm", None)
         if "train_loss" in logs:
             logs["train_loss"] = self._logged_loss_sum / max(self._own_steps, 1)
 

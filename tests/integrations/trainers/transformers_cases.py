@@ -173,6 +173,7 @@ def waits_for_no_slow_rank() -> None:
     assert (result.global_step, trainer.state.epoch, trainer.state.num_train_epochs) == (24, 2, 2)
     assert (decentral.stats(trainer.optimizer)["steps"] > 30) == (decentral.rank() == 0)
     assert all(2 < each.get("loss", 3) < 4.3 for each in trainer.state.log_history[:-1])
+    assert all(("grad_norm" in each) == ("loss" in each) for each in trainer.state.log_history)
     assert 2 < result.training_loss < 4.3
     assert sorted(path.name for path in Path("out").iterdir()) == ["checkpoint-12", "checkpoint-24"]
     assert is_same_on_ranks(flatten(trainer.model))
