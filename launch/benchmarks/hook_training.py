@@ -1,6 +1,6 @@
 """Trains a recipe as a DDP script on real ranks, by the clock: with the hook, and with torch's PowerSGD.
 
-    torchrun --standalone --nproc-per-node 8 -m launch.benchmarks.hook_training wide --bits 0.9 0.25 --ranks 3
+    torchrun --master-port 29500 --nproc-per-node 8 -m launch.benchmarks.hook_training wide --bits 0.9 0.25 --ranks 3
 
 It prints a step's seconds with a hook that sends nothing, and each run's test loss and seconds. The clock starts after
 two steps, in which PowerSGD sends float32. Sample efficiencies are against the simulated DDP runs of `recipes`, which
