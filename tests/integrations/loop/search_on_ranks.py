@@ -106,10 +106,12 @@ def search_with_unwrap(methods: list[str]) -> None:
 
 
 def search_without_unwrap(methods: list[str]) -> None:
-    """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use."""
-    kept, optimizer = train("streaming", max_slowdown=1)  # so that exchanges keep the mean, whatever the ranks' speeds
+    """Each `wrap` frees the dropped models once there are two, and leaves alone the model that is still in use.
+
+    Resources are counted while that model is not wrapped: its exchanges in the background may add a slot at any time.
+    """
     at_first = list_resources_of_job()
-    gc.freeze()  # hides the tensors of the kept model
+    kept, optimizer = train("streaming", max_slowdown=1)  # so that exchanges keep the mean, whatever the ranks' speeds
     for method in methods:
         references = [ref(train(method, in_plain_loop)[0]) for in_plain_loop in (False, method == "streaming")]
         for _ in range(MOST_WRAPS):
@@ -119,7 +121,6 @@ def search_without_unwrap(methods: list[str]) -> None:
             if not alive_count:
                 break
         assert [reference() for reference in references] == [None, None], method
-        check_freed(at_first, method)
     with torch.no_grad():
         kept.weight.fill_(decentral.rank())
     for _ in optimizer.steps(3):
@@ -127,6 +128,7 @@ def search_without_unwrap(methods: list[str]) -> None:
         optimizer.step()
     decentral.unwrap(kept)
     assert abs(kept.weight.mean() - (decentral.size() - 1) / 2) < 0.2, kept.weight.mean()
+    check_freed(at_first, " ".join(methods), but=kept)
 
 
 if __name__ == "__main__":
