@@ -167,7 +167,9 @@ class Slow(TrainerCallback):
 def waits_for_no_slow_rank() -> None:
     options = {"max_steps": -1, "num_train_epochs": 2, "save_strategy": "epoch", "logging_steps": 5}
     trainer = build_trainer({"algorithm": "streaming", "topology": "auto"}, data=SAMPLES[:48], **options)
-    trainer.add_callback(Slow())
+    slow = Slow()
+    slow.on_epoch_begin = lambda *_, **__: trainer.log({"loss": 0.0, "grad_norm": 0.0})  # first without any step
+    trainer.add_callback(slow)
     with forbid_collectives():
         result = trainer.train()
     assert (result.global_step, trainer.state.epoch, trainer.state.num_train_epochs) == (24, 2, 2)
