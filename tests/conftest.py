@@ -92,6 +92,17 @@ def _own_process_group() -> Generator[None, None, None]:
             dist.destroy_process_group()
 
 
+@pytest.fixture
+def _default_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch's default process group, of this process alone; `_own_process_group` ends it."""
+    import torch.distributed as dist  # the process that only hands tests to workers needs no torch
+
+    from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, loopback_interface
+
+    monkeypatch.setenv(INTERFACE_VARIABLE, loopback_interface())
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _frozen_objects() -> Generator[None, None, None]:
     """Keep what a file's tests leave, such as modules, from the searches of the garbage collector in later tests."""

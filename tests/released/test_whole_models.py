@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed as dist
 
 RELEASED = Path(__file__).parent
 RELEASES = ["3aac47a", "4489214", "d10f0dc2", "527bf480", "802d0bb9", "85a04de2"]
@@ -26,17 +25,14 @@ def test_a_whole_model_gives_its_outputs(release: str) -> None:
 
 
 @pytest.mark.skipif(torch.__version__ < "2.13", reason="an older torch lacks classes of the saved DDP")
+@pytest.mark.usefixtures("_default_group")
 def test_a_whole_ddp_has_the_errors_of_its_hook() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model, state, saved = torch.load(RELEASED / "85a04de2" / "whole-ddp.pt", weights_only=False)
-        assert model.module(torch.zeros(1, 32)).shape == (1, 4)
-        loaded = type(state)("ring", bits=2)
-        loaded.load_state_dict(saved)
-        assert state.state_dict()["step"] == 3
-        assert repr(state.state_dict()) == repr(loaded.state_dict())
-    finally:
-        dist.destroy_process_group()
+    model, state, saved = torch.load(RELEASED / "85a04de2" / "whole-ddp.pt", weights_only=False)
+    assert model.module(torch.zeros(1, 32)).shape == (1, 4)
+    loaded = type(state)("ring", bits=2)
+    loaded.load_state_dict(saved)
+    assert state.state_dict()["step"] == 3
+    assert repr(state.state_dict()) == repr(loaded.state_dict())
 
 
 @pytest.mark.long

@@ -5,7 +5,6 @@ from math import inf, log
 from pathlib import Path
 
 import pytest
-import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 from decentral.experiment.api.settings import load
@@ -64,13 +63,10 @@ def test_the_shortcuts_give_the_loss_of_separate_nodes(is_pooled: bool) -> None:
     assert train_ddp(replace(RECIPE, has_dropout=not is_pooled), settings)["loss"] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.usefixtures("_default_group")
 def test_the_ddp_script_ends_at_the_loss_of_the_simulation() -> None:
     recipe = replace(RECIPE, settings=DIGITS | {"max_grad_norm": 0.2, "partition": "iid"}, nodes=1)
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        loss, _ = hook_training.train(recipe, 1, "cpu", None, noop_hook)
-    finally:
-        dist.destroy_process_group()
+    loss, _ = hook_training.train(recipe, 1, "cpu", None, noop_hook)
     simulated = train_ddp(recipe, recipe.build_experiment(seed=1))["loss"]
     assert loss == pytest.approx(simulated, rel=1e-5)
 

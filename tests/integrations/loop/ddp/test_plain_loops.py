@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import nullcontext
 from copy import deepcopy
 from pathlib import Path
@@ -11,7 +10,6 @@ from typing import Any
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.join import Join
 from torch.optim import SGD
@@ -24,14 +22,7 @@ from decentral.runtime.replica.local_tensors import find_local_tensors
 from tests.integrations.loop.features import FEATURES, Embedded, Feature, batches, mlp
 from tests.integrations.loop.lone_models import compared, same
 
-
-@pytest.fixture(autouse=True)
-def _group() -> Iterator[None]:
-    """The default process group, which `decentral.init` makes."""
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
-
+pytestmark = pytest.mark.usefixtures("_default_group")  # which `decentral.init` makes
 
 QUICK_WITHOUT_MESSAGES = ("ordinary", "closure that is evaluated again", "accumulation", "scaler", "sparse gradients")
 """`none` has the rounds of `ddp`, which is quick with every kind of feature."""

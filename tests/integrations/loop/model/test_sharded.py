@@ -246,21 +246,18 @@ def test_the_ranks_of_a_node_have_the_same_passes_of_a_loop() -> None:
     start_ranks(run_loops_rank)
 
 
+@pytest.mark.usefixtures("_default_group")
 def test_the_vector_follows_shards_that_get_new_memory() -> None:
     """A Trainer may move the model after `wrap`. Nodes that mix the shards' old memory would each train alone."""
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = fully_shard(build_model(), mesh=init_device_mesh("cpu", (1,)))
-        flat = FlatModel(model, torch.optim.SGD(model.parameters()))
-        model.double().float()
-        for parameter in model.parameters():
-            nn.init.ones_(parameter)
-        flat.read_parameters()
-        assert flat.x.eq(1).all()
-        with flat.use_vector(torch.zeros_like(flat.x)):
-            assert not gather_parameters(model).any()
-    finally:
-        dist.destroy_process_group()
+    model = fully_shard(build_model(), mesh=init_device_mesh("cpu", (1,)))
+    flat = FlatModel(model, torch.optim.SGD(model.parameters()))
+    model.double().float()
+    for parameter in model.parameters():
+        nn.init.ones_(parameter)
+    flat.read_parameters()
+    assert flat.x.eq(1).all()
+    with flat.use_vector(torch.zeros_like(flat.x)):
+        assert not gather_parameters(model).any()
 
 
 def test_the_reference_moves_and_differs_by_order() -> None:

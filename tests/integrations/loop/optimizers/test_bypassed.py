@@ -1,11 +1,10 @@
 """Loops in which nodes would train alone, or average by other means, without a word: each is refused at its start."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 import torch
 from torch import nn
-from torch.distributed import HashStore, destroy_process_group, init_process_group
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.functional import mse_loss
@@ -95,13 +94,6 @@ def test_no_hook_is_left_at_the_end(session: Session) -> None:
     assert dict(_global_optimizer_pre_hooks) == before
 
 
-@pytest.fixture
-def _process_group() -> Iterator[None]:
-    init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
-    yield
-    destroy_process_group()
-
-
 def averaged(model: nn.Module) -> tuple[nn.Module, Optimizer]:
     parallel = DistributedDataParallel(model)
     return parallel, sgd(parallel)
@@ -120,7 +112,7 @@ def with_a_divided_optimizer(model: nn.Module) -> tuple[nn.Module, Optimizer]:
     return model, ZeroRedundancyOptimizer(model.parameters(), optimizer_class=SGD, lr=0.1)
 
 
-@pytest.mark.usefixtures("_process_group")
+@pytest.mark.usefixtures("_default_group")
 @pytest.mark.parametrize(
     ("made", "told"),
     [
@@ -137,7 +129,7 @@ def test_data_parallelism_before_wrapping(
         session.wrap(*made(mlp()))
 
 
-@pytest.mark.usefixtures("_process_group")
+@pytest.mark.usefixtures("_default_group")
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.parametrize("before", [True, False])
 def test_data_parallelism_around_a_wrapped_model(before: bool, whole: bool, session: Session) -> None:
@@ -153,7 +145,7 @@ def test_data_parallelism_around_a_wrapped_model(before: bool, whole: bool, sess
         parallel(next(batches())[0])
 
 
-@pytest.mark.usefixtures("_process_group")
+@pytest.mark.usefixtures("_default_group")
 def test_compiled_data_parallelism_around_a_wrapped_model(session: Session) -> None:
     model, _ = session.wrap(*FEATURES["ordinary"].start())
     compiled = DistributedDataParallel(torch.compile(model, backend="eager"))

@@ -64,6 +64,7 @@ def test_a_skipped_step_is_an_error_and_a_slow_one_is_none(oddity: str, tmp_path
     assert ranks[1].returncode == 2
 
 
+@pytest.mark.usefixtures("_default_group")
 def test_a_rank_with_a_higher_count_is_ended_only_within_a_collective(monkeypatch: pytest.MonkeyPatch) -> None:
     """gloo also counts `send` and `recv`. A rank that has used them must not be ended when it evaluates alone."""
     end_rank = Mock()
@@ -80,12 +81,8 @@ def test_a_rank_with_a_higher_count_is_ended_only_within_a_collective(monkeypatc
             look()
             return int, ()
 
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        dist.barrier()
-        look()
-        end_rank.assert_not_called()
-        dist.all_gather_object([None], LooksWhenSent())
-        assert "waits in `torch.distributed.all_gather_object`" in str(end_rank.call_args.args[2])
-    finally:
-        dist.destroy_process_group()
+    dist.barrier()
+    look()
+    end_rank.assert_not_called()
+    dist.all_gather_object([None], LooksWhenSent())
+    assert "waits in `torch.distributed.all_gather_object`" in str(end_rank.call_args.args[2])
