@@ -26,7 +26,7 @@ from decentral.compression.trees.bit_choice import CANDIDATES
 from decentral.experiment.benchmarks.cluster import LAYERS, SleepingLayers, build_sgd
 from decentral.primitives.warm_up import load_tree_loops
 from decentral.runtime.trees.meter import FIRST_REVIEW
-from launch.benchmarks.hook_steps import take_step, time_slowest_steps_s
+from launch.benchmarks.hook_steps import build_tree_hook, take_step, time_slowest_steps_s
 
 
 def build_step(options: Namespace, state: Any, hook: Any) -> Callable[[], float]:
@@ -49,7 +49,7 @@ def compare_bits(options: Namespace) -> dict[str, float]:
     chosen = table.index(found["bits"])
     rows = {"auto": (CANDIDATES[table[chosen]], auto_step)}
     for bits in (*table[:chosen][-2:], *table[chosen + 1 :][:2]):
-        rows[str(bits)] = CANDIDATES[bits], build_step(options, decentral.TreeState(bits=bits), decentral.tree_hook)
+        rows[str(bits)] = CANDIDATES[bits], build_step(options, *build_tree_hook(bits))
     if found["ratio"] < 2:  # beyond that, it takes long and is far behind
         rows["DDP, 16 bits"] = 1.0, build_step(options, None, fp16_compress_hook)
     efficiencies, steps = zip(*rows.values(), strict=True)

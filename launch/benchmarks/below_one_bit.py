@@ -18,18 +18,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
-from torch.nn.parallel import DistributedDataParallel
 
-import decentral
 from decentral.experiment.benchmarks.large_model import LayerSleep
 from decentral.primitives.warm_up import load_tree_loops
-from launch.benchmarks.hook_steps import build_powersgd, take_step, time_slowest_steps_s
+from launch.benchmarks.hook_steps import build_ddp, build_powersgd, build_tree_hook, take_step, time_slowest_steps_s
 from launch.benchmarks.recipe_models import WideGPT
 
 TIMED_STEPS = 3
 """The hook probes its links in the step after these."""
-BUCKET_SHARE = 1 / 16
-"""Of the model, which then has nine buckets; at most DDP's default."""
 
 
 class SleepingGPT(nn.Module):
@@ -47,16 +43,6 @@ class SleepingGPT(nn.Module):
         for weight, gradient in zip(self.weights, self.gradients, strict=True):
             loss = LayerSleep.apply(loss + weight.flatten() @ gradient.flatten(), None, self.element_s * weight.numel())
         return loss
-
-
-def build_ddp(module: nn.Module, state: Any, hook: Callable[..., Any], *, is_whole: bool) -> DistributedDataParallel:
-    """Return a module in DDP with a hook, and with nine buckets or more, unless it `is_whole` in one."""
-    gc.collect()
-    model_mb = sum(weight.nbytes for weight in module.parameters()) / 2**20
-    bucket_mb = model_mb if is_whole else min(BUCKET_SHARE * model_mb, 25)
-    model = DistributedDataParallel(module, bucket_cap_mb=bucket_mb, init_sync=False, gradient_as_bucket_view=True)
-    model.register_comm_hook(state, hook)
-    return model
 
 
 def time_step_s(options: Namespace, state: Any, hook: Callable[..., Any], *, is_whole: bool = False) -> float:
@@ -89,7 +75,7 @@ def main() -> None:
     plain_s = time_step_s(options, None, noop_hook)
     row = {"seconds without communication": plain_s}
     for bits in options.bits:
-        row[f"{bits:g} bits"] = plain_s / time_step_s(options, decentral.TreeState(bits=bits), decentral.tree_hook)
+        row[f"{bits:g} bits"] = plain_s / time_step_s(options, *build_tree_hook(bits))
     for rank in options.ranks:
         step_s = time_step_s(options, *build_powersgd(rank, noop_hook), is_whole=options.whole)
         row[f"PowerSGD, rank {rank}"] = plain_s / step_s

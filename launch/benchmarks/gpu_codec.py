@@ -21,10 +21,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-import decentral
 from decentral.runtime.trees.meter import FIRST_REVIEW
-from launch.benchmarks.below_one_bit import build_ddp
-from launch.benchmarks.hook_steps import build_powersgd
+from launch.benchmarks.hook_steps import build_ddp, build_powersgd, build_tree_hook
 from launch.benchmarks.recipe_data import PIECES, WIDE_CONTEXT
 from launch.benchmarks.recipe_models import WideGPT
 
@@ -68,7 +66,7 @@ def main() -> None:
     plain_ms = time_pass_ms(options, None, noop_hook)
     print(f"a pass without a hook: {plain_ms:.1f} ms", flush=True)
     for bits in options.bits:
-        pass_ms = time_pass_ms(options, decentral.TreeState(bits=bits), decentral.tree_hook)
+        pass_ms = time_pass_ms(options, *build_tree_hook(bits))
         print(f"{bits:g} bits: {pass_ms - plain_ms:+.1f} ms", flush=True)
     for rank in options.ranks:
         with patch.object(dist, "all_reduce", keep_own):

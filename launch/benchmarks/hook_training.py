@@ -23,12 +23,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
-import decentral
 from decentral.errors import Notice
 from decentral.experiment.tasks.scoring import score
 from decentral.runtime.trees.meter import WARM_UP_STEPS
-from launch.benchmarks.below_one_bit import build_ddp
-from launch.benchmarks.hook_steps import build_powersgd
+from launch.benchmarks.hook_steps import build_ddp, build_powersgd, build_tree_hook
 from launch.benchmarks.recipe_runs import prepare_recipe
 from launch.benchmarks.recipe_tasks import WIDE_RECIPES, Recipe
 from launch.benchmarks.recipes import KEPT, Study
@@ -58,10 +56,6 @@ def train(recipe: Recipe, seed: int, device: str, state: Any, hook: Callable[...
     seconds = perf_counter() - began_s
     loss = score(model.module.cpu(), task.data, pass_size=task.pass_size).loss if dist.get_rank() == 0 else nan
     return loss, seconds
-
-
-def build_tree_hook(bits: float) -> tuple[decentral.TreeState, Callable[..., Any]]:
-    return decentral.TreeState(bits=bits), decentral.tree_hook
 
 
 def say(line: str) -> None:
