@@ -6,7 +6,7 @@ The public names, and torch with them, are imported lazily on first use.
 from importlib import import_module
 from os import environ
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _MODULES = {
     "decentral.experiment.api.experiments": ("simulate", "speedup", "train"),
